@@ -49,9 +49,8 @@ CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life
       identity_(identity) {}
 
 void CheckpointSaver::attach() {
-  coordinator_ = std::make_unique<CheckpointCoordinator>(env_.config, connection_.session(), env_.node,
-                                                         env_.clock, env_.log);
-  coordinator_->answer_in_background(life_.stop_flag());
+  coordinator_ = std::make_unique<CheckpointCoordinator>(
+      env_.config, connection_.session(), connection_.safepoints(), env_.node, env_.clock, env_.log);
   if (options_.synchronous) coordinator_->make_synchronous();
   coordinator_->on_complete([this](const CheckpointStatus& status) {
     reporter_.incidents().checkpoint_completed(status.step, status.error);
@@ -128,11 +127,11 @@ Error CheckpointSaver::with_way_back(Error error) const {
 
 void CheckpointSaver::begin_step() {
   saved_for_exit_ = false;
-  coordinator_->advance_to(life_.steps() + 1);
+  connection_.safepoints().advance_to(life_.steps() + 1);
 }
 
 Result<> CheckpointSaver::waiting() {
-  coordinator_->advance_to(life_.steps());
+  connection_.safepoints().advance_to(life_.steps());
   if (life_.stage() < PeerStage::saved) GOSSAMER_TRY(coordinator_->check_stop_deadline());
   return coordinator_->poll();
 }

@@ -233,7 +233,7 @@ Result<> Checkpointer::save_loop_end() {
 Result<bool> Checkpointer::loops_end_together() {
   bool together = false;
   if (env_.node.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(together, saver_.coordinator().all_loops_end_at(life_.steps()));
+    GOSSAMER_TRY_ASSIGN(together, connection_.safepoints().all_loops_end_at(life_.steps()));
   }
   wire::WorkerMessage own;
   own.set_loops_end_together(together);

@@ -6,7 +6,6 @@
 #include <thread>
 
 #include "base/message.h"
-#include "kernels/buffer.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/storage/identity.h"
 #include "runtime/storage/order.h"
@@ -14,7 +13,6 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kSafepointTopic = "safepoint";
 constexpr std::string_view kProcessTopic = "process-file";
 constexpr std::string_view kStopNoticeTopic = "stop-notice";
 constexpr std::uint8_t kSave = PeerStatus::kSave;
@@ -52,8 +50,10 @@ std::uint64_t oldest_similar_step(std::uint64_t step) {
 }  // namespace
 
 CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSession& session,
-                                             const LocalGroup& node, const Clock& clock, Log& log)
+                                             SafepointDriver& safepoints, const LocalGroup& node,
+                                             const Clock& clock, Log& log)
     : session_(session),
+      safepoints_(safepoints),
       node_(node),
       clock_(clock),
       log_(log),
@@ -63,84 +63,8 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       schedule_(config.checkpoint),
       stall_(config.timeouts.stall),
       stop_timeout_(config.timeouts.stop),
-      heartbeat_(config.timeouts.heartbeat),
-      min_peers_(config.membership.min_peers),
       regular_peers_(config.topology.regular_peers()),
-      committer_(session.group(), node, log),
-      safepoints_(session.group().rank(), session.group().size(), stall_) {}
-
-CheckpointCoordinator::~CheckpointCoordinator() {
-  if (!is_alive_) return;
-  const auto lock = session_.group().exclude_background();
-  *is_alive_ = false;
-}
-
-void CheckpointCoordinator::answer_in_background(const std::atomic<bool>& stop) {
-  is_alive_ = std::make_shared<bool>(true);
-  session_.group().serve_in_background([this, &stop, is_alive = is_alive_] {
-    if (!*is_alive) return;
-    // This handler cannot run while the training thread waits for other peers, so any stall is over.
-    safepoints_.own().stalled = false;
-    // A script that never asks for checkpoints has no step boundaries at which the peers could stop.
-    const bool has_boundaries = safepoints_.own().next_boundary > 0;
-    if (stop && has_boundaries && !elastic_) request(kSave | kStop);
-    message_status_ = catch_out_of_memory([this] { return poll_safepoints(); });
-  });
-}
-
-Result<> CheckpointCoordinator::poll_safepoints() {
-  Group& peers = session_.group();
-  GOSSAMER_TRY(message_status_);
-  safepoints_.tick(clock_.now());
-  for (const auto& [peer, bytes] : peers.receive(kSafepointTopic))
-    GOSSAMER_TRY(safepoints_.receive(peer, bytes));
-  if (safepoints_.own().place == PeerStatus::Place::saving) withdraw_if_blocking();
-  for (auto& [peer, bytes] : safepoints_.take_messages())
-    GOSSAMER_TRY(peers.send(peer, kSafepointTopic, std::move(bytes)));
-  return {};
-}
-
-// Blocks at `place` until the peers release this one. Returns at once if nobody needs it to wait.
-Result<BoundaryDecision> CheckpointCoordinator::wait_at(PeerStatus::Place place) {
-  const auto lock = session_.group().exclude_background();
-  safepoints_.own().place = place;
-  safepoints_.own().asynchronous = uses_cuts();
-  safepoints_.own().collectives = session_.group().collectives_begun();
-  std::optional<BoundaryDecision> decision;
-  const auto may_leave = [&] {
-    message_status_ = poll_safepoints();
-    if (!decision) decision = safepoints_.try_leave();
-    return !message_status_ || decision;
-  };
-  while (!may_leave()) {
-    const std::optional<Time> deadline = safepoints_.deadline();
-    GOSSAMER_TRY(
-        session_.group().wait([&] { return may_leave() || safepoints_.deadline() != deadline; }, deadline));
-  }
-  GOSSAMER_TRY(message_status_);
-  return *decision;
-}
-
-void CheckpointCoordinator::advance_to(std::uint64_t step) {
-  const auto lock = session_.group().exclude_background();
-  safepoints_.own().earliest_end = std::max(safepoints_.own().earliest_end, step);
-}
-
-Result<bool> CheckpointCoordinator::all_loops_end_at(std::uint64_t step) {
-  const auto lock = session_.group().exclude_background();
-  safepoints_.own().earliest_end = step;
-  return wait_at(PeerStatus::Place::loop_ended).map([](const BoundaryDecision& end) { return end.common; });
-}
-
-Result<bool> CheckpointCoordinator::all_evaluate() {
-  return wait_at(PeerStatus::Place::evaluating).map([](const BoundaryDecision& all) { return all.common; });
-}
-
-Result<> CheckpointCoordinator::retire() {
-  const auto lock = session_.group().exclude_background();
-  safepoints_.own().retired = true;
-  return poll_safepoints();
-}
+      committer_(session.group(), node, log) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
   first_step_ = step;
@@ -152,49 +76,17 @@ Result<> CheckpointCoordinator::start(std::uint64_t step) {
 }
 
 Result<> CheckpointCoordinator::finish() {
-  const auto lock = session_.group().exclude_background();
-  safepoints_.own().place = PeerStatus::Place::finished;
   // Asynchronous peers may train on for long. Elastic ones list in their manifests who is still training.
   // Fixed ones each follow the step schedule on their own from the moment that the first has finished.
   const bool changes_manifests = elastic_ && !simulated_;
-  const bool changes_schedule = !elastic_ && schedule_.every_steps > 0 && !any_peer_finished();
-  if (asynchronous_ && (changes_manifests || changes_schedule)) safepoints_.announce(0);
-  return poll_safepoints();
-}
-
-bool CheckpointCoordinator::any_peer_finished() {
-  const auto lock = session_.group().exclude_background();
-  return std::ranges::any_of(
-      safepoints_.heard(), [](const auto& peer) { return peer.second.place == PeerStatus::Place::finished; });
-}
-
-PeerStatus CheckpointCoordinator::heard_from(PeerId peer) {
-  const auto lock = session_.group().exclude_background();
-  return safepoints_.heard()[peer];
-}
-
-// A rank that has exited may rejoin, and must not inherit the announcements of its previous process.
-void CheckpointCoordinator::forget_former_members() {
-  const auto lock = session_.group().exclude_background();
-  for (const auto& [peer, bytes] : session_.group().receive(kSafepointTopic))
-    if (message_status_) message_status_ = safepoints_.receive(peer, bytes);
-  std::erase_if(safepoints_.heard(),
-                [this](const auto& peer) { return !session_.group().member(peer.first); });
+  const bool changes_schedule = !elastic_ && schedule_.every_steps > 0 && !safepoints_.any_peer_finished();
+  return safepoints_.finish(/*announces=*/asynchronous_ && (changes_manifests || changes_schedule));
 }
 
 void CheckpointCoordinator::request_stop() {
   if (std::exchange(stop_requested_, true)) return;
   begin_grace_period(clock_.now());
-  if (!elastic_ && node_.is_leader()) request(kSave | kStop);
-}
-
-void CheckpointCoordinator::request(std::uint8_t reasons) {
-  const auto lock = session_.group().exclude_background();
-  if ((reasons & kStop) != 0) {
-    if (safepoint_has_stop_) return;  // both threads may report the same stop
-    safepoint_has_stop_ = true;
-  }
-  safepoints_.own().wants |= reasons;
+  if (!elastic_ && node_.is_leader()) safepoints_.request(kSave | kStop);
 }
 
 void CheckpointCoordinator::begin_grace_period(Time requested_at) {
@@ -239,8 +131,7 @@ Result<> CheckpointCoordinator::check_stop_deadline() {
   const bool saves_together = asynchronous_ && (writing_ || awaits_commit);
   if (saves_together && stats.waiting >= stop_timeout_ / 2) return stop_alone();
 
-  const auto lock = session_.group().exclude_background();
-  if (is_agreement_overdue() && safepoints_.postponed()) return stop_alone();
+  if (is_agreement_overdue() && safepoints_.is_cut_postponed()) return stop_alone();
   return {};
 }
 
@@ -255,7 +146,6 @@ Result<> CheckpointCoordinator::stop_alone() {
 
 bool CheckpointCoordinator::stops_alone() {
   if (elastic_) return stops_alone_;
-  const auto lock = session_.group().exclude_background();
   for (const auto& [peer, bytes] : session_.group().receive(kStopNoticeTopic)) {
     if (!parse_message<wire::StopNotice>(bytes)) {
       message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer));
@@ -279,44 +169,16 @@ void CheckpointCoordinator::announce_stop_alone() {
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
-  const auto lock = session_.group().exclude_background();
-  PeerStatus& own = safepoints_.own();
+  GOSSAMER_TRY(message_status_);
   // An aggregator that has finished still runs the checkpoint timer for the peers that are training.
-  if (!elastic_ && own.place == PeerStatus::Place::finished && own.next_boundary > 0 && take_interval())
-    request(kSave);
-  const Duration stall = elastic_ ? std::max(stall_, heartbeat_) : stall_;
-  own.stalled = session_.stats().waiting > stall;
-  own.collectives = session_.group().collectives_begun();
-  GOSSAMER_TRY(poll_safepoints());
+  if (!elastic_ && safepoints_.has_finished_loop() && take_interval()) safepoints_.request(kSave);
+  GOSSAMER_TRY(safepoints_.poll());
   // Peers that stop together all send a request, and one checkpoint serves them all.
   for (const std::uint64_t step : safepoints_.take_requests())
     if (status().step < step || asynchronous_) requested_at_ = step;
-  if (const auto sequence = safepoints_.take_missed())
+  if (const auto sequence = safepoints_.take_missed_cut())
     return committer_.decline(0, *sequence, "it went on training because peer 0 did not respond");
   return {};
-}
-
-void CheckpointCoordinator::set_saving(bool saving) {
-  const auto lock = session_.group().exclude_background();
-  if (!elastic_ || asynchronous_ || safepoints_.own().place == PeerStatus::Place::finished) return;
-  safepoints_.own().place = saving ? PeerStatus::Place::saving : PeerStatus::Place::training;
-  slow_save_at_ = clock_.now() + heartbeat_;
-}
-
-// Leaves an elastic run if this peer's save has taken longer than timeouts.heartbeat, after which a frozen
-// peer would be evicted too, and at least half of the members are waiting. If most are as slow, it stays.
-void CheckpointCoordinator::withdraw_if_blocking() {
-  if (slow_save_at_ && clock_.now() < *slow_save_at_) return;
-  if (std::exchange(slow_save_at_, std::nullopt)) safepoints_.announce(0);
-  std::size_t waiting = 0;
-  for (const auto& [peer, other] : safepoints_.heard())
-    if (session_.group().member(peer) && other.stalled && other.place == PeerStatus::Place::training)
-      ++waiting;
-  const std::size_t count = session_.group().member_count();
-  if (2 * waiting >= count && count > min_peers_)
-    session_.group().isolate(
-        "saving a checkpoint has kept the other members waiting; check the disk, or increase "
-        "timeouts.heartbeat");
 }
 
 // Keeps a stopping peer in an elastic run until the others have completed its last step. They would
@@ -324,14 +186,8 @@ void CheckpointCoordinator::withdraw_if_blocking() {
 Result<> CheckpointCoordinator::wait_for_release() {
   if (asynchronous_) return {};
   const Time deadline = clock_.now() + std::min(stall_, stop_timeout_ / 2);
-  const auto is_done = [this](PeerId peer) {
-    const PeerStatus other = heard_from(peer);
-    return peer == session_.group().rank() || (other.wants & kStop) != 0 ||
-           other.place == PeerStatus::Place::finished ||
-           other.next_boundary >= safepoints_.own().next_boundary;
-  };
-  const Result<> status = session_.group().wait(
-      [&] { return std::ranges::all_of(session_.group().members(), is_done); }, deadline);
+  const Result<> status =
+      session_.group().wait([this] { return safepoints_.members_have_caught_up(); }, deadline);
   if (!status && status.error().code == Errc::evicted) return {};  // it was about to leave anyway
   return status;
 }
@@ -351,12 +207,10 @@ bool CheckpointCoordinator::receive_process_files() {
   const std::size_t known = on_disk_.size();
   for (const auto& [peer, bytes] : session_.group().receive(kProcessTopic)) {
     const auto message = parse_message<wire::ProcessFile>(bytes);
-    if (message && !message->name().empty()) {
+    if (message && !message->name().empty())
       on_disk_.insert(message->name());
-    } else {
-      const auto lock = session_.group().exclude_background();
+    else
       message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed process name", peer));
-    }
   }
   return on_disk_.size() > known;
 }
@@ -374,7 +228,7 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
   }
   const bool has_new_process = receive_process_files();
   if (!has_new_process && root == member_list_root_ && group.view() == member_list_.view) return;
-  forget_former_members();
+  safepoints_.forget_former_members();
   member_list_root_ = root;
   member_list_ = list_members(attempt);
   write_members();
@@ -384,12 +238,12 @@ void CheckpointCoordinator::record_members(const std::string& root, std::uint64_
 // does not wait for spare ranks, so it must not need the disk of one that stops with this peer.
 void CheckpointCoordinator::record_exit(const Exit& exit) {
   if (member_list_root_.empty()) return;
-  forget_former_members();
+  safepoints_.forget_former_members();
   member_list_ = list_members(member_list_.attempt);
   const PeerId self = session_.group().rank();
   const auto exits = [&](PeerId peer) {
     return exit.run_finished || peer == self || exit.stopping.contains(peer) ||
-           (heard_from(peer).wants & kStop) != 0;
+           (safepoints_.heard_from(peer).wants & kStop) != 0;
   };
   std::erase_if(member_list_.ranks, exits);
   std::erase_if(member_list_.processes, [&](const auto& process) {
@@ -477,9 +331,9 @@ Result<> CheckpointCoordinator::poll_group() { return committer_.poll_group(); }
 
 void CheckpointCoordinator::list_training_members(Manifest& manifest) {
   if (!elastic_ || !asynchronous_) return;
-  forget_former_members();
+  safepoints_.forget_former_members();
   for (const PeerId peer : session_.group().members())
-    if (heard_from(peer).place != PeerStatus::Place::finished) manifest.training.insert(peer);
+    if (safepoints_.heard_from(peer).place != PeerStatus::Place::finished) manifest.training.insert(peer);
 }
 
 bool CheckpointCoordinator::is_idle_aggregator() const {
@@ -557,21 +411,20 @@ void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
 Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step) {
   const bool due_by_step = ends_step_interval(step);
   if (take_interval()) {
-    request(kSave);
+    safepoints_.request(kSave);
   } else if (due_by_step) {
     // Asynchronous peers reach a step at different times, so only the aggregator's step counts.
-    if (!asynchronous_ || (!any_peer_finished() && is_idle_aggregator())) request(kSave);
+    if (!asynchronous_ || (!safepoints_.any_peer_finished() && is_idle_aggregator()))
+      safepoints_.request(kSave);
   }
-  if (!uses_cuts()) return wait_at(PeerStatus::Place::at_boundary);
+  if (!uses_cuts()) return safepoints_.wait_at_boundary(/*uses_cuts=*/false);
 
   give_up_if_unconfirmed(step);
-  const auto lock = session_.group().exclude_background();
-  GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, wait_at(PeerStatus::Place::at_boundary));
-  cut_timeout_ = safepoints_.timeout();
+  GOSSAMER_TRY_ASSIGN(BoundaryDecision decision, safepoints_.wait_at_boundary(/*uses_cuts=*/true));
   // The others may be in a collective that this peer will not reach in time. It is not blocked then, so
   // check_stop_deadline() would never be called.
   if (decision.reasons == 0 && is_agreement_overdue()) GOSSAMER_TRY(stop_alone());
-  if (any_peer_finished()) {  // no further cut is possible
+  if (safepoints_.any_peer_finished()) {  // no further cut is possible
     if (due_by_step) decision.reasons |= kSave;
   } else if (!committer_.busy() && is_save_overdue(step)) {
     decision.reasons |= kSave;
@@ -607,16 +460,13 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
-  {
-    const auto lock = session_.group().exclude_background();
-    safepoints_.own().next_boundary = step;
-    safepoints_.own().asynchronous = asynchronous_;
-    if (stop_requested_ || (node_.is_leader() && take_interval())) {
-      requested_at_ = step;
-      safepoints_.announce(stop_requested_ ? kStop : kSave);
-    }
-    GOSSAMER_TRY(poll_safepoints());
-  }
+  std::uint8_t wants = 0;
+  if (stop_requested_)
+    wants = kStop;
+  else if (node_.is_leader() && take_interval())
+    wants = kSave;
+  if (wants != 0) requested_at_ = step;
+  GOSSAMER_TRY(safepoints_.pass_boundary(step, wants));
   // Requests reach the processes of a node at different times, so local rank 0 decides.
   GOSSAMER_TRY_ASSIGN(requested_at_, number_from_leader(node_, requested_at_));
   return ends_step_interval(step) || requested_at_;
@@ -668,10 +518,8 @@ Result<std::optional<std::uint64_t>> CheckpointCoordinator::complete_phase(PeerS
   GOSSAMER_TRY_ASSIGN(const auto votes, gather_in_node(node_, vote));
   std::optional<std::uint64_t> largest;
   if (node_.is_leader()) {
-    const auto lock = session_.group().exclude_background();
-    safepoints_.own().proposal = proposal;
-    if (!std::ranges::all_of(votes, &wire::CutVote::ready)) safepoints_.withdraw();
-    GOSSAMER_TRY_ASSIGN(const BoundaryDecision decision, wait_at(place));
+    const bool node_is_ready = std::ranges::all_of(votes, &wire::CutVote::ready);
+    GOSSAMER_TRY_ASSIGN(const auto decision, safepoints_.complete_phase(place, node_is_ready, proposal));
     if (decision.common) largest = decision.value;
   }
   return number_from_leader(node_, largest);
@@ -681,7 +529,7 @@ Result<std::optional<std::uint64_t>> CheckpointCoordinator::complete_phase(PeerS
 // others have captured their state.
 Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64_t step, const Cut& cut) {
   needs_cut_ = false;
-  GOSSAMER_TRY_ASSIGN(const auto timeout_ns, number_from_leader(node_, cut_timeout_.count()));
+  GOSSAMER_TRY_ASSIGN(const auto timeout_ns, number_from_leader(node_, safepoints_.cut_timeout().count()));
   if (!timeout_ns) return fail(Errc::corrupt, "local rank 0 did not send the timeout of a checkpoint");
   const Time deadline = clock_.now() + Duration(*timeout_ns);
   // The previous checkpoint must be over on all peers before any of them reports a file of this one.
@@ -702,9 +550,9 @@ Result<bool> CheckpointCoordinator::try_cut(const std::string& root, std::uint64
 Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep, Manifest manifest,
                                      const WriteState& write) {
   // The processes of an elastic node wait for each other here, so that all withdraw if one of them blocks.
-  set_saving(true);
+  safepoints_.set_saving(true);
   const Result<> submitted = node_.agree(submit(root, keep, std::move(manifest), write));
-  set_saving(false);
+  safepoints_.set_saving(false);
   GOSSAMER_TRY(submitted);
   saved_at_ = clock_.now();
   interval_start_ = saved_at_;

@@ -1,7 +1,7 @@
 // Decides with the other peers when to save a checkpoint and when to stop, and then saves it.
 //
 // Each process has one CheckpointCoordinator for each session. It applies the checkpoint schedule and stop
-// requests, uses a SafepointCoordinator to agree on a step, and hands the written file to a
+// requests, uses the SafepointDriver to agree on a step, and hands the written file to a
 // CheckpointCommitter, which completes the checkpoint in the background. After every step, the owner calls:
 //
 //   poll_group();
@@ -27,14 +27,13 @@
 // Errc::corrupt after a malformed message.
 #pragma once
 
-#include <atomic>
 #include <functional>
 #include <future>
 #include <set>
 
 #include "runtime/checkpoint/committer.h"
 #include "runtime/config/run_config.h"
-#include "runtime/coordination/safepoint_coordinator.h"
+#include "runtime/coordination/safepoint_driver.h"
 #include "runtime/session/session.h"
 #include "runtime/storage/member_list.h"
 
@@ -61,15 +60,11 @@ class CheckpointCoordinator {
   };
 
   // The references must outlive this object.
-  CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, const LocalGroup& node,
-                        const Clock& clock, Log& log);
-  ~CheckpointCoordinator();
+  CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, SafepointDriver& safepoints,
+                        const LocalGroup& node, const Clock& clock, Log& log);
 
   // ---- Life cycle.
 
-  // Lets the session's background thread answer other peers during a step, and tell them as soon as `stop` is
-  // set. That flag must outlive this object. Call before ExchangeSession::start().
-  void answer_in_background(const std::atomic<bool>& stop);
   // Makes every call wait for the disk activity that it starts, so that simulations are deterministic.
   void make_synchronous() { committer_.make_synchronous(); }
   // Call when training starts or resumes at `step`.
@@ -145,17 +140,6 @@ class CheckpointCoordinator {
   // Whether agree_to_stop() is in use.
   bool stops_only() const { return stops_only_; }
 
-  // ---- Fixed membership: whether all peers reach the same point, so that a collective there cannot hang.
-
-  // Call when a training loop has ended at `step`. Blocks until it is known whether those of all peers do.
-  Result<bool> all_loops_end_at(std::uint64_t step);
-  // Declares that no loop of this peer will end before `step`, which releases peers that ended earlier.
-  void advance_to(std::uint64_t step);
-  // Blocks, and returns true once all peers have called it, or false once a peer has called retire().
-  Result<bool> all_evaluate();
-  // Declares that this peer will not call all_evaluate() again.
-  Result<> retire();
-
   // ---- Elastic membership: the list on disk that tells a restart whose checkpoints it needs
   // (member_list.h). `attempt` identifies this start of the job.
 
@@ -180,13 +164,6 @@ class CheckpointCoordinator {
   Result<> stop_alone();
   bool is_committed(const std::string& root, const Manifest& manifest) const;
 
-  // Access to `safepoints_`.
-  void request(std::uint8_t reasons);
-  Result<> poll_safepoints();
-  Result<BoundaryDecision> wait_at(PeerStatus::Place place);
-  PeerStatus heard_from(PeerId peer);
-  bool any_peer_finished();
-
   // Fixed membership.
   bool uses_cuts() const { return asynchronous_ && !stops_only_; }
   Result<bool> decide_fixed(std::uint64_t step);
@@ -199,12 +176,9 @@ class CheckpointCoordinator {
 
   // Elastic membership.
   Result<bool> decide_elastic(std::uint64_t step);
-  void set_saving(bool saving);
-  void withdraw_if_blocking();
   Result<> wait_for_release();
   Result<CheckpointStatus> wait_alone();
   Result<CheckpointStatus> wait_within_node();
-  void forget_former_members();
   void list_training_members(Manifest& manifest);
   bool receive_process_files();
   void write_members();
@@ -215,6 +189,7 @@ class CheckpointCoordinator {
   Result<> submit(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
 
   ExchangeSession& session_;
+  SafepointDriver& safepoints_;
   const LocalGroup& node_;
   const Clock& clock_;
   Log& log_;
@@ -224,17 +199,9 @@ class CheckpointCoordinator {
   const CheckpointOptions& schedule_;
   const Duration stall_;
   const Duration stop_timeout_;
-  const Duration heartbeat_;
-  const std::size_t min_peers_;
   const std::size_t regular_peers_;  // the ranks from here on are spare ones
   CheckpointCommitter committer_;
-
-  // Shared with the session's background thread, and guarded by Group::exclude_background().
-  SafepointCoordinator safepoints_;
-  Result<> message_status_;           // the first error in handling messages, which the next poll returns
-  bool safepoint_has_stop_ = false;   // this peer's stop request has been passed to `safepoints_`
-  std::optional<Time> slow_save_at_;  // elastic: when to announce that the save is still in progress
-  std::shared_ptr<bool> is_alive_;    // cleared by the destructor, because the thread outlives this object
+  Result<> message_status_;  // the error of a malformed message, which the next poll() returns
 
   // The schedule.
   std::uint64_t first_step_ = 0;
@@ -252,7 +219,6 @@ class CheckpointCoordinator {
   // The upcoming checkpoint.
   bool alone_ = false;
   bool needs_cut_ = false;
-  Duration cut_timeout_{};
   std::optional<std::uint64_t> cut_step_;      // the step on which try_cut() has agreed
   std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for it
   bool writing_ = false;                       // save() is writing the state

@@ -9,6 +9,7 @@ coordination_sources = files(
   'node_planning.cc',
   'run_connection.cc',
   'safepoint_coordinator.cc',
+  'safepoint_driver.cc',
   'progress/balancer.cc',
   'progress/job_progress.cc',
   'progress/loop_totals.cc',

@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "runtime/coordination/safepoint_driver.h"
 #include "runtime/coordination/statistics/sample_exchange.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/plan/planner.h"
@@ -47,6 +48,7 @@ Result<> RunConnection::open_session(SessionOptions options) {
   session_ = std::move(*joined);
   options_.session.rank = group().rank();  // in case the rendezvous has assigned it
   samples_ = std::make_unique<SampleExchange>(*session_, env_.node, env_.elastic());
+  safepoints_ = std::make_unique<SafepointDriver>(env_.config, group(), env_.clock, life_.stop_flag());
   return {};
 }
 
@@ -56,6 +58,7 @@ void RunConnection::close() {
     options_.session.former_plan = session_->planner().encoded();
   session_.reset();
   samples_.reset();
+  safepoints_.reset();
   training_members_ = 0;
 }
 

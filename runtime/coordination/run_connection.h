@@ -23,6 +23,7 @@
 namespace gossamer {
 
 class Reporter;
+class SafepointDriver;
 class SampleExchange;
 
 class RunConnection {
@@ -66,6 +67,7 @@ class RunConnection {
   ExchangeSession& session() const { return *session_; }
   Group& group() const { return session_->group(); }
   SampleExchange& samples() const { return *samples_; }
+  SafepointDriver& safepoints() const { return *safepoints_; }
 
   // Whether this is the first process of Group::root(), which logs on behalf of the whole run.
   bool is_root() const { return group().rank() == group().root() && env_.node.is_leader(); }
@@ -93,6 +95,7 @@ class RunConnection {
   std::atomic<Duration> hang_extension_{};         // read by the session's watchdog thread
   std::optional<NodeMembership> node_membership_;  // only in an elastic node
   std::unique_ptr<SampleExchange> samples_;
+  std::unique_ptr<SafepointDriver> safepoints_;
   std::unique_ptr<ExchangeSession> session_;  // last, because its threads use the members above
 };
 

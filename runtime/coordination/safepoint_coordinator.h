@@ -4,7 +4,7 @@
 //
 // Terms:
 //   - A peer is a participant in the run. It is identified by its rank, counted from 0.
-//   - The owner is the code that calls a peer's SafepointCoordinator (see CheckpointCoordinator).
+//   - The owner is the code that calls a peer's SafepointCoordinator (see SafepointDriver).
 //   - A step boundary is the point between two training steps.
 //   - A collective call is an operation that all peers must call, such as an all-gather.
 //   - Synchronous peers save after the same step. Asynchronous peers have no common step, and save a cut
@@ -201,11 +201,14 @@ class SafepointCoordinator {
   // do not change it until try_leave() has returned a decision. receive() and take_messages() may already
   // reset it to Place::training before then.
   PeerStatus& own() { return own_; }
+  const PeerStatus& own() const { return own_; }
 
   // Tries to leave the place at which this peer waits, without blocking. Returns no value if the peer must
   // keep waiting. Otherwise, the peer is back at Place::training, and the result says what to do before it
   // continues. A default-constructed decision means that it should simply resume training.
   std::optional<BoundaryDecision> try_leave();
+  // Whether a decision has released this peer, and try_leave() has yet to return it.
+  bool is_released() const { return decision_.has_value(); }
 
   // ---- Time and messages.
 

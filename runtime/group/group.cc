@@ -183,6 +183,8 @@ Result<> Group::wait(const std::function<bool()>& done, std::optional<Time> dead
   return leave_if_run_missed();
 }
 
+Duration Group::current_wait() const { return wait_.current_wait(); }
+
 void Group::serve_in_background(std::function<void()> handler) {
   peers_.add_background_handler(std::move(handler));
 }

@@ -205,6 +205,8 @@ class Group {
   // least every 100 ms; `done` may call send() and receive(). Unlike a collective, it fails with
   // Errc::evicted if this peer is evicted.
   Result<> wait(const std::function<bool()>& done, std::optional<Time> deadline = {});
+  // For how long the session's current call has been blocked, or zero. Requires exclude_background().
+  Duration current_wait() const;
 
   // Adds a handler that the session's background thread calls between start() and finish(), when messages
   // arrive and about every 50 ms. This peer can thus answer while its program computes or blocks outside the

@@ -147,7 +147,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
                                            *reporter_, *metrics_, *identity_, *saver_, *follower_, *recovery_,
                                            *checkpoints_, *job_stop_);
   evaluator_ = std::make_unique<Evaluator>(env_, options_.evaluation_observer, *life_, *connection_, *model_,
-                                           *reporter_, *saver_);
+                                           *reporter_);
 }
 
 Worker::~Worker() {
@@ -229,6 +229,7 @@ Result<> Worker::connect() {
     saver_->attach();
     Group& group = connection_->group();
     group.serve_in_background([this, &group] { job_stop_->poll(group); });
+    group.serve_in_background([this] { (void)connection_->safepoints().answer().has_value(); });
     identity_->session_opened();
     follower_->session_opened();
     progress_->balancer().session_opened();

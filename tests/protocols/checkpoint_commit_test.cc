@@ -73,7 +73,9 @@ class Case {
     const PeerId rank = self.rank();
     const LocalGroup group;
     Log log = Log::silent();
-    CheckpointCoordinator coordinator(config_, self.session(), group, self.clock(), log);
+    const std::atomic<bool> stop = false;
+    SafepointDriver safepoints(config_, self.session().group(), self.clock(), stop);
+    CheckpointCoordinator coordinator(config_, self.session(), safepoints, group, self.clock(), log);
     coordinator.make_synchronous();
     self.poll = [&] { return coordinator.poll(); };
     bool changed = false, shows_recovery = false;

@@ -2,8 +2,9 @@
 
 #include <algorithm>
 
-#include "runtime/checkpoint/checkpoint_saver.h"
 #include "runtime/coordination/messages.h"
+#include "runtime/coordination/run_connection.h"
+#include "runtime/coordination/safepoint_driver.h"
 #include "runtime/monitoring/collector/reporter.h"
 #include "runtime/state/local_model.h"
 
@@ -21,15 +22,13 @@ Result<> ignore_eviction(const Result<>& status) {
 }  // namespace
 
 Evaluator::Evaluator(WorkerEnv env, EvaluationObserver* observer, const LifeCycle& life,
-                     const RunConnection& connection, const LocalModel& model, Reporter& reporter,
-                     const CheckpointSaver& saver)
+                     const RunConnection& connection, const LocalModel& model, Reporter& reporter)
     : env_(env),
       observer_(observer),
       life_(life),
       connection_(connection),
       model_(model),
-      reporter_(reporter),
-      saver_(saver) {}
+      reporter_(reporter) {}
 
 Result<bool> Evaluator::begin(Attendance attendance) {
   reporter_.begin_evaluation();
@@ -49,7 +48,7 @@ Result<bool> Evaluator::begin(Attendance attendance) {
   if (attendance == Attendance::optional && !env_.elastic()) {
     // A collective would not do, because a peer that has finished must keep serving the rounds of the others.
     if (!all_attend_) return false;
-    GOSSAMER_TRY_ASSIGN(all_attend_, saver_.coordinator().all_evaluate());
+    GOSSAMER_TRY_ASSIGN(all_attend_, connection_.safepoints().all_evaluate());
     if (!all_attend_) return false;
   }
 
@@ -105,7 +104,7 @@ Result<> Evaluator::wait_for_participants() {
   return received;
 }
 
-Result<> Evaluator::retire() { return saver_.coordinator().retire(); }
+Result<> Evaluator::retire() { return connection_.safepoints().retire(); }
 
 // If this peer is stuck while another one has ended the evaluation, that one may have skipped a collective.
 // Announcing the end lets it move on, so that the session can report the mismatch instead of deadlocking.

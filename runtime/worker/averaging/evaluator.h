@@ -19,7 +19,6 @@
 
 namespace gossamer {
 
-class CheckpointSaver;
 class Group;
 class LifeCycle;
 class LocalModel;
@@ -50,11 +49,9 @@ enum class Attendance : std::uint8_t {
 
 class Evaluator {
  public:
-  // `observer` may be null. It and the references must outlive this object. The coordinator of `saver` finds
-  // out whether all peers attend.
+  // `observer` may be null. It and the references must outlive this object.
   Evaluator(WorkerEnv env, EvaluationObserver* observer, const LifeCycle& life,
-            const RunConnection& connection, const LocalModel& model, Reporter& reporter,
-            const CheckpointSaver& saver);
+            const RunConnection& connection, const LocalModel& model, Reporter& reporter);
 
   // Call between steps. Stops the clock of the metrics, and returns whether the evaluation is joint. Until
   // end(), each logged value is kept with its step instead of being averaged.
@@ -80,7 +77,6 @@ class Evaluator {
   const RunConnection& connection_;
   const LocalModel& model_;
   Reporter& reporter_;
-  const CheckpointSaver& saver_;
 
   std::uint64_t own_ended_ = 0;            // the number of joint evaluations that this peer has ended
   std::map<PeerId, std::uint64_t> ended_;  // the same for the other peers, as they have announced it

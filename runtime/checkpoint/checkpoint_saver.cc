@@ -130,7 +130,8 @@ void CheckpointSaver::begin_step() {
   connection_.safepoints().advance_to(life_.steps() + 1);
 }
 
-Result<> CheckpointSaver::waiting() {
+Result<> CheckpointSaver::poll() {
+  forward_stop_request();
   connection_.safepoints().advance_to(life_.steps());
   if (life_.stage() < PeerStage::saved) GOSSAMER_TRY(coordinator_->check_stop_deadline());
   return coordinator_->poll();

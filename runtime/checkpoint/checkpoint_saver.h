@@ -28,7 +28,7 @@ class Reporter;
 class RunConnection;
 class RunIdentity;
 
-class CheckpointSaver {
+class CheckpointSaver final : public Protocol {
  public:
   struct Options {
     const Layout& full_layout;  // of the whole model, even if this process exchanges only a slice
@@ -58,8 +58,9 @@ class CheckpointSaver {
 
   // Call when the loop goes on to another step.
   void begin_step();
-  // Answers the other peers. Call it periodically while the session blocks.
-  Result<> waiting();
+  // Advances the commit in progress, and a stop. Errors: interrupted if the other peers delay the stop for
+  // too long.
+  Result<> poll() override;
   // If this process has been asked to stop, begins its grace period, and asks for a final checkpoint.
   void forward_stop_request();
 

@@ -148,7 +148,8 @@ bool CheckpointCoordinator::stops_alone() {
   if (elastic_) return stops_alone_;
   for (const auto& [peer, bytes] : session_.group().receive(kStopNoticeTopic)) {
     if (!parse_message<wire::StopNotice>(bytes)) {
-      message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer));
+      session_.group().protocols().report_error(
+          {Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer)});
       continue;
     }
     if (!grace_period_start_ && !stop_announced_ && node_.is_leader())
@@ -169,7 +170,6 @@ void CheckpointCoordinator::announce_stop_alone() {
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
-  GOSSAMER_TRY(message_status_);
   // An aggregator that has finished still runs the checkpoint timer for the peers that are training.
   if (!elastic_ && safepoints_.has_finished_loop() && take_interval()) safepoints_.request(kSave);
   GOSSAMER_TRY(safepoints_.poll());
@@ -210,7 +210,8 @@ bool CheckpointCoordinator::receive_process_files() {
     if (message && !message->name().empty())
       on_disk_.insert(message->name());
     else
-      message_status_ = fail(Errc::corrupt, fmt::format("peer {} sent a malformed process name", peer));
+      session_.group().protocols().report_error(
+          {Errc::corrupt, fmt::format("peer {} sent a malformed process name", peer)});
   }
   return on_disk_.size() > known;
 }

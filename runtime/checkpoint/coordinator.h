@@ -201,7 +201,6 @@ class CheckpointCoordinator {
   const Duration stop_timeout_;
   const std::size_t regular_peers_;  // the ranks from here on are spare ones
   CheckpointCommitter committer_;
-  Result<> message_status_;  // the error of a malformed message, which the next poll() returns
 
   // The schedule.
   std::uint64_t first_step_ = 0;

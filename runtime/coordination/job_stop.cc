@@ -32,10 +32,10 @@ void remove_expired_request(const std::string& file) {
 
 }  // namespace
 
-void JobStop::watch(const std::string& directory, const Group& group) {
+void JobStop::watch(const std::string& directory) {
   if (env_.config.simulated || directory.empty() || !env_.node.is_leader()) return;
   file_ = stop_file_in(directory);
-  if (!group.joining()) remove_expired_request(file_);
+  if (!group_->joining()) remove_expired_request(file_);
 }
 
 bool JobStop::takes_request() {
@@ -44,17 +44,17 @@ bool JobStop::takes_request() {
   return ::access(file_.c_str(), F_OK) == 0 && ::unlink(file_.c_str()) == 0;
 }
 
-void JobStop::poll(Group& group) {
-  const auto lock = group.exclude_background();
-  for (const auto& [peer, bytes] : group.receive(kJobStopTopic)) confirmed_.insert(peer);
+Result<> JobStop::answer() {
+  for (const auto& [peer, bytes] : group_->receive(kJobStopTopic)) confirmed_.insert(peer);
   const bool has_request = takes_request();
-  if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return;
-  if (has_request || is_spare(group.rank()))
-    (void)group.send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
+  if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return {};
+  if (has_request || is_spare(group_->rank()))
+    (void)group_->send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
   env_.log.info("the whole job was asked to stop");
   // A peer that a launcher restarts while this one completes its step must not continue the job.
-  group.greet_joiners(kJobStopTopic, "stop");
+  group_->greet_joiners(kJobStopTopic, "stop");
   request_own_stop();
+  return {};
 }
 
 void JobStop::step_ended() {
@@ -65,23 +65,23 @@ void JobStop::request_own_stop() {
   if (is_stopping_ && (env_.elastic() || has_ended_step_)) life_.request_stop(env_.clock.now());
 }
 
-void JobStop::wait_for_confirmations(Group& group) {
+void JobStop::wait_for_confirmations() {
   const auto has_all = [&] {
-    const auto lock = group.exclude_background();
-    poll(group);
+    const auto lock = group_->exclude_background();
+    (void)answer().has_value();
     const auto is_awaited = [&](PeerId peer) {
-      return is_spare(peer) && peer != group.rank() && !confirmed_.contains(peer);
+      return is_spare(peer) && peer != group_->rank() && !confirmed_.contains(peer);
     };
-    return !is_stopping_ || std::ranges::none_of(group.members(), is_awaited);
+    return !is_stopping_ || std::ranges::none_of(group_->members(), is_awaited);
   };
   if (has_all()) return;
   // This peer is about to leave, so an error only means that a restart needs those machines.
   const TimeoutOptions& timeouts = env_.config.timeouts;
-  (void)group.wait(has_all, env_.clock.now() + std::min(timeouts.stall, timeouts.stop / 4)).has_value();
+  (void)group_->wait(has_all, env_.clock.now() + std::min(timeouts.stall, timeouts.stop / 4)).has_value();
 }
 
-std::set<PeerId> JobStop::confirmed(const Group& group) const {
-  const auto lock = group.exclude_background();
+std::set<PeerId> JobStop::confirmed() const {
+  const auto lock = group_->exclude_background();
   return confirmed_;
 }
 

@@ -18,23 +18,25 @@
 
 namespace gossamer {
 
-class JobStop {
+class JobStop final : public Protocol {
  public:
   // `life` must outlive this object.
   JobStop(WorkerEnv env, LifeCycle& life) : env_(env), life_(life) {}
 
+  // Call for each new session, before the other methods. `group` must outlive their calls.
+  void session_opened(Group& group) { group_ = &group; }
   // Begins to look for requests in `directory`, which may be empty. Call it before the session starts. In a
   // node, only the leader looks.
-  void watch(const std::string& directory, const Group& group);
-  // Requests this process's stop if the job is to stop. Call it often, also as a background handler.
-  void poll(Group& group);
+  void watch(const std::string& directory);
+  // Requests this process's stop if the job is to stop. It never fails.
+  Result<> answer() override;
   // Call after each step. A job with fixed membership begins to stop only after its first, because a
   // framework has had no step boundary until then, and so has not shown that it can save.
   void step_ended();
   // If the job is stopping, waits for timeouts.stall at most until all spare ranks have confirmed it.
-  void wait_for_confirmations(Group& group);
+  void wait_for_confirmations();
   // The ranks that are known to stop with the job.
-  std::set<PeerId> confirmed(const Group& group) const;
+  std::set<PeerId> confirmed() const;
 
  private:
   bool takes_request();
@@ -43,6 +45,7 @@ class JobStop {
 
   const WorkerEnv env_;
   LifeCycle& life_;
+  Group* group_ = nullptr;
   std::atomic<bool> is_stopping_ = false;
   std::atomic<bool> has_ended_step_ = false;
   // Guarded by Group::exclude_background().

@@ -21,7 +21,6 @@ SafepointDriver::SafepointDriver(const RunConfig& config, Group& group, const Cl
       safepoints_(group.rank(), group.size(), config.timeouts.stall) {}
 
 Result<> SafepointDriver::answer() {
-  GOSSAMER_TRY(status_);
   PeerStatus& own = safepoints_.own();
   Duration stall = config_.timeouts.stall;
   if (elastic_) stall = std::max(stall, config_.timeouts.heartbeat);
@@ -32,8 +31,7 @@ Result<> SafepointDriver::answer() {
   if (stop_ && has_boundaries && !elastic_) request(PeerStatus::kSave | PeerStatus::kStop);
 
   safepoints_.tick(clock_.now());
-  status_ = receive_messages();
-  GOSSAMER_TRY(status_);
+  GOSSAMER_TRY(receive_messages());
   if (own.place == PeerStatus::Place::saving) withdraw_if_blocking();
   for (auto& [peer, bytes] : safepoints_.take_messages())
     GOSSAMER_TRY(group_.send(peer, kSafepointTopic, std::move(bytes)));
@@ -200,7 +198,8 @@ PeerStatus SafepointDriver::heard_from(PeerId peer) {
 
 void SafepointDriver::forget_former_members() {
   const auto lock = group_.exclude_background();
-  if (status_) status_ = receive_messages();
+  if (const Result<> received = receive_messages(); !received)
+    group_.protocols().report_error(received.error());
   std::erase_if(safepoints_.heard(), [this](const auto& peer) { return !group_.member(peer.first); });
 }
 

@@ -19,16 +19,14 @@
 
 namespace gossamer {
 
-class SafepointDriver {
+class SafepointDriver final : public Protocol {
  public:
   // With fixed membership, the other peers are asked to stop as soon as `stop` is set, even during a step.
   // The references must outlive this object.
   SafepointDriver(const RunConfig& config, Group& group, const Clock& clock, const std::atomic<bool>& stop);
 
-  // Handles the messages that have arrived, without blocking.
-  Result<> answer();
-  // The same on the training thread, which also knows the collective calls that this peer has begun.
-  Result<> poll();
+  Result<> answer() override;
+  Result<> poll() override;
 
   // Declares that this peer takes no further step, so that the others save without it. Normally they learn
   // that in their next negotiation. With `announces`, they are told at once.
@@ -93,7 +91,6 @@ class SafepointDriver {
 
   // Guarded by Group::exclude_background().
   SafepointCoordinator safepoints_;
-  Result<> status_;                   // the first error in handling messages, which all later calls return
   bool has_requested_stop_ = false;   // both threads may report the same stop
   std::optional<Time> slow_save_at_;  // when to announce that the save is still in progress
 };

@@ -46,7 +46,7 @@ class Admission {
   bool in_dry_run() const { return position_.stage == SessionStage::dry_run; }
 
   // The first step of the view that has admitted this peer. Empty unless it has joined a run in progress and
-  // is a member. Background handlers may call it.
+  // is a member. Protocol::answer() may call it.
   std::optional<std::uint64_t> admitted_at() const;
 
   // Whether a transfer may have changed this peer's state, even though start() has failed.

@@ -185,9 +185,7 @@ Result<> Group::wait(const std::function<bool()>& done, std::optional<Time> dead
 
 Duration Group::current_wait() const { return wait_.current_wait(); }
 
-void Group::serve_in_background(std::function<void()> handler) {
-  peers_.add_background_handler(std::move(handler));
-}
+ProtocolDriver& Group::protocols() const { return peers_.protocols(); }
 
 std::unique_lock<std::recursive_mutex> Group::exclude_background() const {
   return peers_.exclude_background();

@@ -25,7 +25,7 @@
 // usable. That code is also used for collective calls that do not match, which are fatal. After these and all
 // other errors, unless the method says otherwise, call abort() and stop using the session.
 //
-// Not thread-safe, except as described at serve_in_background().
+// Not thread-safe, except as described at protocols().
 #pragma once
 
 #include <cstdint>
@@ -43,6 +43,7 @@
 #include "runtime/group/data_plane/position.h"
 #include "runtime/group/data_plane/session_options.h"
 #include "runtime/group/data_plane/transfer_tracker.h"
+#include "runtime/group/protocol_driver.h"
 
 namespace gossamer {
 
@@ -155,7 +156,7 @@ class Group {
   // begun, and the peer takes part in all collectives from then on. Without this call, it does so from the
   // end of that step on, or from its first exact average.
   void begin_step();
-  // How far this peer's loop has come; see position.h. Background handlers may call this and the next method.
+  // How far this peer's loop has come; see position.h. Protocol::answer() may call this and the next method.
   std::uint64_t loop_position() const;
   // Identifies the latest reduction that this peer has begun. In an elastic run, every collective has one.
   CallId last_collective() const;
@@ -208,17 +209,12 @@ class Group {
   // For how long the session's current call has been blocked, or zero. Requires exclude_background().
   Duration current_wait() const;
 
-  // Adds a handler that the session's background thread calls between start() and finish(), when messages
-  // arrive and about every 50 ms. This peer can thus answer while its program computes or blocks outside the
-  // session. Call it before start(). The handler may call receive(), send() and the accessors from rank() to
-  // address(). Whatever it refers to must remain valid as long as the session.
-  //
-  // Handlers do not run while the session waits, as in wait() or barrier(). The program must therefore also
-  // handle the messages itself.
-  void serve_in_background(std::function<void()> handler);
-  // Returns a recursive lock that keeps the background thread from running handlers and handling membership
-  // changes. Hold it to access data shared with a handler, but not across start(). If there is no background
-  // thread, the returned object owns no mutex, so do not call unlock() on it.
+  // Runs the protocols with which this peer answers the others, also while its program computes. On the
+  // background thread, they may call send(), receive(), greet_joiners() and the accessors from rank() to
+  // address().
+  ProtocolDriver& protocols() const;
+  // Returns the lock of protocols(), which also keeps the background thread from handling membership changes.
+  // Hold it to access data that Protocol::answer() uses, but not across start().
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
 
   // For the session and its components only.

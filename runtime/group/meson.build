@@ -15,6 +15,7 @@ group_sources = files(
   'link_model.cc',
   'link_probe.cc',
   'peer_tracker.cc',
+  'protocol_driver.cc',
   'spill_buffer.cc',
   'state_transfer.cc',
   'topology_updater.cc',

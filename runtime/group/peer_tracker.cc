@@ -1,16 +1,10 @@
 #include "runtime/group/peer_tracker.h"
 
 #include <fmt/format.h>
-#include <poll.h>
-#include <sys/eventfd.h>
-#include <unistd.h>
 
 #include <algorithm>
-#include <array>
 #include <utility>
 
-#include "base/check.h"
-#include "base/thread.h"
 #include "gossip/collectives/transfers.h"
 #include "kernels/buffer.h"
 #include "runtime/group/data_plane/handshake.h"
@@ -134,58 +128,20 @@ void PeerTracker::update_known() {
 }
 
 void PeerTracker::start_background() {
-  if (!elastic_ && handlers_.empty()) return;
-  if (env_.replace_background_thread)
-    return env_.replace_background_thread([this] { return take_background_turn(); });
-  stop_fd_ = eventfd(0, EFD_CLOEXEC);
-  GOSSAMER_CHECK(stop_fd_ >= 0, "cannot create an eventfd; raise the open file limit");
-  background_ = start_background_thread([this] { run_background(); });
+  protocols_.start_background([this] { return begin_background_turn(); });
 }
 
-void PeerTracker::stop_background() {
-  if (env_.replace_background_thread) env_.replace_background_thread({});
-  if (!background_.joinable()) return;
-  eventfd_write(stop_fd_, 1);
-  background_.join();
-  close(std::exchange(stop_fd_, -1));
-}
-
-// The handler calls this too, so it must not read background_, which changes while that thread runs.
-std::unique_lock<std::recursive_mutex> PeerTracker::exclude_background() const {
-  if (stop_fd_ < 0) return {};  // there is no background thread
-  return std::unique_lock(turn_);
-}
-
-void PeerTracker::run_background() {
-  bool listens = true;
-  for (;;) {
-    const int wake_fd = listens ? env_.control->wake_fd() : -1;
-    std::array<pollfd, 2> descriptors{{{stop_fd_, POLLIN, 0}, {wake_fd, POLLIN, 0}}};
-    // Departures and outages signal no descriptor.
-    ::poll(descriptors.data(), descriptors.size(), static_cast<int>(kBackgroundInterval.count()));
-    if (descriptors[0].revents != 0) return;
-    const std::lock_guard turn(turn_);
-    if (position_.stage > SessionStage::training) return;
-    listens = take_background_turn();
-  }
-}
-
-// See BackgroundTurn.
-bool PeerTracker::take_background_turn() {
-  if (position_.stage > SessionStage::training) return false;
-  bool listens = false;
-  if (elastic_) {
-    listens = !publishing_ && !background_error_;
-    if (listens && (env_.control->has_events() || data_.transport().has_outages())) poll_in_background();
-  } else {
+// Returns the result of a BackgroundTurn.
+bool PeerTracker::begin_background_turn() {
+  if (!elastic_) {
     fetch_in_background();
     // The sender of a message may be waiting for the answer, as one with a gradient spike does. A failure is
     // left for the caller, and would keep waking this thread until then.
-    listens = !env_.control->has_events();
+    return !env_.control->has_events();
   }
-  for (const auto& handler : handlers_) handler();
-  if (listener_ && !background_error_) (void)listener_().has_value();
-  return listens;
+  if (publishing_ || background_error_) return false;
+  if (env_.control->has_events() || data_.transport().has_outages()) poll_in_background();
+  return true;
 }
 
 void PeerTracker::fetch_in_background() {
@@ -312,8 +268,8 @@ Result<> PeerTracker::poll(bool between_steps) {
   if (status && engine->transfers().has_detached()) status = engine.progress();
   engine.unlock();
   for (const Event& event : with_consequences(std::exchange(events_, {}), options_)) notify(event);
-  if (status && listener_) return listener_();
-  return status;
+  GOSSAMER_TRY(status);
+  return protocols_.answer();
 }
 
 Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool between_steps, bool in_background) {

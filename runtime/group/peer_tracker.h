@@ -6,21 +6,17 @@
 // ControlAllReduce. With fixed membership, a lost peer becomes an error. In an elastic run it leads to a new
 // view, which is a numbered list of the members, and to an event for the SessionObserver.
 //
-// Threads. While the training thread of an elastic run computes, a background thread handles the events, so
-// that membership changes do not wait for the end of a step. The two take turns: every session call holds
-// exclude_background(), which must be acquired before the engine's lock. What the background thread finds,
-// including errors, reaches known() and the observer only in the training thread's next poll().
-//
-// With fixed membership, that thread only fetches messages for the handlers of Group::serve_in_background().
+// Threads. While the training thread of an elastic run computes, the background thread of the ProtocolDriver
+// handles the events, so that membership changes do not wait for the end of a step. What it finds, including
+// errors, reaches known() and the observer only in the training thread's next poll(). With fixed membership,
+// that thread only fetches the messages for the driver's protocols.
 #pragma once
 
-#include <functional>
 #include <map>
 #include <memory>
 #include <mutex>
 #include <optional>
 #include <set>
-#include <thread>
 #include <vector>
 
 #include "runtime/group/barrier.h"
@@ -29,6 +25,7 @@
 #include "runtime/group/data_plane/messenger.h"
 #include "runtime/group/data_plane/position.h"
 #include "runtime/group/elastic.h"
+#include "runtime/group/protocol_driver.h"
 
 namespace gossamer {
 
@@ -37,24 +34,26 @@ class PeerTracker {
   // The references must outlive this object.
   PeerTracker(const SessionOptions& options, const SessionEnv& env, const SessionPosition& position,
               Messenger& messenger, DataPlane& data)
-      : options_(options), env_(env), position_(position), messenger_(messenger), data_(data) {}
+      : options_(options),
+        env_(env),
+        position_(position),
+        messenger_(messenger),
+        data_(data),
+        protocols_(env, position) {}
 
   // Blocks until all peers have joined.
   Result<> rendezvous();
   // Starts the membership protocol of an elastic run, or continues it after a dry run.
   void start_elastic(ModelState& state, PlanTransfer plan);
 
-  // Start and stop the background thread, which runs only during training. Call them without
-  // exclude_background(). The thread must be stopped before the session is destroyed.
+  ProtocolDriver& protocols() { return protocols_; }
+  // Starts the background thread of protocols().
   void start_background();
-  void stop_background();
-  void add_background_handler(std::function<void()> handler) { handlers_.push_back(std::move(handler)); }
-  // `listener` runs on either thread whenever messages or views may have arrived, without the engine's lock.
-  // Only poll() returns its errors, so it must repeat them.
-  void set_listener(std::function<Result<>()> listener) { listener_ = std::move(listener); }
-  // In an elastic run, all methods require this lock, except poll(), rank(), size(), is_elastic() and
-  // known(). It is recursive.
-  [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const;
+  // In an elastic run, all methods require this lock of protocols(), except poll(), rank(), size(),
+  // is_elastic() and known().
+  [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const {
+    return protocols_.exclude_background();
+  }
   // See Group::greet_joiners().
   void set_greeting(const std::string& topic, std::string bytes);
   // Keeps views from changing between the calls that publish the buckets of one round.
@@ -113,8 +112,8 @@ class PeerTracker {
   // Whether the final barrier is complete, or the aggregator has exited after completing it.
   bool may_leave() const { return barrier_.released() || (shutting_down_ && !is_alive(*aggregator_)); }
 
-  // Handles pending events and messages; cheap if there are none. Joining peers receive the state only if
-  // `between_steps` is set or training has ended. Takes the engine's lock.
+  // Handles pending events and messages, and lets protocols() answer; cheap if there are none. Joining peers
+  // receive the state only if `between_steps` is set or training has ended. Takes the engine's lock.
   Result<> poll(bool between_steps = false);
   // The transport can detect a lost peer before the control plane, whose error is more informative. Waits
   // briefly for that error, and otherwise returns `error`.
@@ -132,8 +131,7 @@ class PeerTracker {
   const std::vector<Incarnation>& member_incarnations() const;
   Result<> check_interrupted() const;
   void update_known();
-  void run_background();
-  bool take_background_turn();
+  bool begin_background_turn();
   void poll_in_background();
   void fetch_in_background();
   void pass_replies_to_watchdog();
@@ -154,6 +152,7 @@ class PeerTracker {
   const SessionPosition& position_;
   Messenger& messenger_;
   DataPlane& data_;
+  ProtocolDriver protocols_;
 
   Roster roster_;
   std::vector<Presence> presence_;
@@ -175,14 +174,9 @@ class PeerTracker {
 
   Known known_;                           // only the caller's thread uses it
   std::vector<Presence> known_presence_;  // from which `known_` was derived
-  mutable std::recursive_mutex turn_;
   bool publishing_ = false;
   bool is_ahead_ = false;
-  std::optional<Error> background_error_;        // returned by the next poll()
-  std::vector<std::function<void()>> handlers_;  // of the background thread
-  std::function<Result<>()> listener_;
-  int stop_fd_ = -1;
-  std::thread background_;
+  std::optional<Error> background_error_;  // returned by the next poll()
 };
 
 }  // namespace gossamer

@@ -55,7 +55,7 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
   // Such an average occupies receive buffers until the caller completes it, which it cannot do while it
   // waits.
   abort_incomplete_average();
-  bool has_answered = options_.observer == nullptr;
+  bool has_answered = false;
   Time next_report = start + stall;
   for (;;) {
     if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
@@ -64,12 +64,12 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
     if (done && done(*engine)) break;
     if (!waiting_since_ && options_.on_wait_toggled) options_.on_wait_toggled();
     waiting_since_ = start;
-    // Let the observer answer pending requests before the first sleep. They have already been fetched, so
-    // they would not wake this thread, and their senders may be the peers that it waits for.
+    // Answer pending requests before the first sleep. They have already been fetched, so they would not wake
+    // this thread, and their senders may be the peers that it waits for.
     if (!has_answered) {
       has_answered = true;
       engine.unlock();
-      GOSSAMER_TRY(options_.observer->waiting());
+      GOSSAMER_TRY(serve_others());
       continue;
     }
     Result<> status;
@@ -83,11 +83,17 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
     if (!status) return Failure(peers_.diagnose(std::move(status).error()));
     GOSSAMER_TRY(peers_.poll());
     GOSSAMER_TRY(calls_.check());
-    if (options_.observer) GOSSAMER_TRY(options_.observer->waiting());
+    GOSSAMER_TRY(serve_others());
     if (!reports_stalls_ || clock_.now() < next_report) continue;
     report_stall(source, clock_.now() - start);
     next_report = clock_.now() + kRepeatFactor * stall;
   }
+  return {};
+}
+
+Result<> WaitLoop::serve_others() {
+  GOSSAMER_TRY(peers_.protocols().poll());
+  if (options_.observer) return options_.observer->waiting();
   return {};
 }
 

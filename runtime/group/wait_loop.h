@@ -1,8 +1,8 @@
 // The one place where a session blocks.
 //
 // A peer that simply slept could deadlock the run, because others may need its replies. While it waits, this
-// loop therefore drives the engine, handles membership events, checks for mismatched collectives, and calls
-// the SessionObserver. After timeouts.stall it reports a stall, but keeps waiting.
+// loop therefore drives the engine, handles membership events, checks for mismatched collectives, polls the
+// protocols, and calls the SessionObserver. After timeouts.stall it reports a stall, but keeps waiting.
 //
 // Every for_*() method returns early with an error if a required peer is lost, this peer is evicted or
 // interrupted, or the peers' calls do not match. Call them from the training thread, without the engine's
@@ -81,6 +81,7 @@ class WaitLoop {
                 std::optional<Time> deadline = {});
   Result<> block(Source source, const EngineCondition& done, const Condition& done_unlocked,
                  std::optional<Time> deadline);
+  Result<> serve_others();
   void report_stall(Source source, Duration waited);
 
   const SessionOptions& options_;

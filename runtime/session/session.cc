@@ -98,7 +98,7 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionE
           std::make_unique<ScriptMessages>(*env_->clock, position_, *messenger_, *data_, *peers_, *wait_)),
       model_base_(std::make_unique<AverageBase>()) {}
 
-ExchangeSession::~ExchangeSession() { peers_->stop_background(); }
+ExchangeSession::~ExchangeSession() { peers_->protocols().stop_background(); }
 
 Result<std::unique_ptr<ExchangeSession>> ExchangeSession::join(SessionOptions options, Layout layout,
                                                                SessionEnv env) {
@@ -579,7 +579,7 @@ Result<> ExchangeSession::check_step_call(std::string_view call, Vector vector) 
 
 Result<> ExchangeSession::start(Vector model, ModelState* state) {
   GOSSAMER_TRY(position_.require(SessionStage::joined, "start()"));
-  peers_->stop_background();  // it is running if this call ends a dry run
+  peers_->protocols().stop_background();  // it is running if this call ends a dry run
   GOSSAMER_TRY(data_->check_vector(model, layout_.size()));
   const StreamGuard stream(*data_, model);
   const CallChecker::Scope call(*calls_, "start()");

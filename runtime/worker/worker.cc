@@ -102,7 +102,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   options_.session.on_wait_toggled = [this] { reporter_->device_timer().toggle_wait(); };
   options_.session.is_stopping = [this] {
     // The request to stop the job may have arrived together with the first departure.
-    if (connection_->is_open()) job_stop_->poll(connection_->group());
+    if (connection_->is_open()) (void)job_stop_->answer().has_value();
     return life_->stop_requested();
   };
 
@@ -155,28 +155,14 @@ Worker::~Worker() {
   connection_->close();  // the session refers to the Recovery
 }
 
-// The reporter observes the session, and passes these calls on.
+// The reporter observes the session, and passes this call on.
 ReporterSetup Worker::reporter_setup() {
   ReporterSetup setup = options_.reporter;
-  setup.on_wait = [this] { return waiting(); };
   setup.interrupted = [this] {
     const auto& by_caller = options_.reporter.interrupted;
     return (by_caller && by_caller()) || stop_interrupts_wait();
   };
   return setup;
-}
-
-// Keeps answering the other peers, which may in turn be waiting for this one.
-Result<> Worker::waiting() {
-  if (!saver_->attached()) return {};
-  job_stop_->poll(connection_->group());
-  saver_->forward_stop_request();
-  connection_->samples().norms().count_collectives();
-  GOSSAMER_TRY(connection_->samples().poll());
-  GOSSAMER_TRY(progress_->waiting());
-  GOSSAMER_TRY(follower_->poll());
-  GOSSAMER_TRY(evaluator_->waiting());
-  return saver_->waiting();
 }
 
 // An elastic peer can save alone, so it does not let other peers hold up its stop.
@@ -203,7 +189,7 @@ Result<> Worker::join() {
     if (const auto choice = describe_default(env_.config)) env_.log.info("{}", *choice);
   }
   log_limits_of_membership(env_, *connection_);
-  job_stop_->watch(output_dir(), connection_->group());
+  job_stop_->watch(output_dir());
   if (options_.session.device) {
     gpu_claim_ = std::make_unique<GpuClaim>(*options_.session.device, identity_->job_id(), env_.log);
     GOSSAMER_TRY_ASSIGN(auto stream,
@@ -227,13 +213,24 @@ Result<> Worker::connect() {
   return connection_->open([this] {
     update_status_ = {};
     saver_->attach();
-    Group& group = connection_->group();
-    group.serve_in_background([this, &group] { job_stop_->poll(group); });
-    group.serve_in_background([this] { (void)connection_->safepoints().answer().has_value(); });
+    job_stop_->session_opened(connection_->group());
     identity_->session_opened();
     follower_->session_opened();
     progress_->balancer().session_opened();
+    add_protocols();
   });
+}
+
+// The order matters. A stop of the job becomes this process's request first, and the saver then acts on that.
+void Worker::add_protocols() {
+  ProtocolDriver& protocols = connection_->group().protocols();
+  protocols.add(*job_stop_);
+  protocols.add(connection_->samples());
+  protocols.add(*progress_);
+  protocols.add(*follower_);
+  protocols.add(*evaluator_);
+  protocols.add(*saver_);
+  protocols.add(connection_->safepoints());
 }
 
 Result<> Worker::start(TrainingState& state, const std::string& resume_from) {
@@ -402,6 +399,7 @@ Result<> Worker::poll() {
   GOSSAMER_TRY(job().poll());
   saver_->record_members();
   GOSSAMER_TRY(recovery_->require_min_peers());
+  GOSSAMER_TRY(connection_->group().protocols().poll());
   GOSSAMER_TRY(reporter_->waiting());
   if (env_.node.size > 1) GOSSAMER_TRY(saver_->coordinator().poll_group());
   return {};

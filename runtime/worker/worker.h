@@ -406,12 +406,12 @@ class Worker {
   ReporterSetup reporter_setup();
 
   // The session calls these periodically while it blocks.
-  Result<> waiting();
   bool stop_interrupts_wait() const;
 
   // The stages of join() and start().
   Result<> enter_run();
   Result<> connect();
+  void add_protocols();
   Result<> start_session(bool resumes);
   Result<> rejoin_during_start(const Error& error, const std::string& resume_from);
 

@@ -29,7 +29,7 @@ Result<bool> LoopFollower::confirm_iteration() {
   const auto turn = group.exclude_background();
   group.begin_step();
   current_.call_before_iteration = group.last_collective();
-  GOSSAMER_TRY(poll());
+  GOSSAMER_TRY(answer());
   return true;
 }
 
@@ -39,7 +39,7 @@ Result<bool> LoopFollower::confirm_epoch() {
   if (!continues) return false;
   const auto turn = connection_.group().exclude_background();
   current_.epoch_step = progress_.step();
-  GOSSAMER_TRY(poll());
+  GOSSAMER_TRY(answer());
   return true;
 }
 
@@ -118,7 +118,7 @@ Result<std::optional<LoopFollower::Verdict>> LoopFollower::find_verdict(Unit uni
 Result<> LoopFollower::wait(const std::function<Result<bool>()>& done, std::optional<Time> deadline) {
   Result<bool> is_done = false;
   const auto is_over = [&] {
-    is_done = poll().and_then(done);
+    is_done = answer().and_then(done);
     return !is_done || *is_done || life_.stop_requested();
   };
   const Result<> waited = connection_.group().wait(is_over, deadline);
@@ -141,10 +141,6 @@ void LoopFollower::note_collective(bool ends_epoch) {
 void LoopFollower::session_opened() {
   if (!env_.elastic()) return;
   current_ = SessionState();
-  Group& group = connection_.group();
-  group.serve_in_background([this, &group] {
-    current_.background_status = catch_out_of_memory([&] { return exchange_messages(group); });
-  });
 }
 
 Result<> LoopFollower::session_started() {
@@ -246,7 +242,7 @@ Result<> LoopFollower::finish() {
   Group& group = connection_.group();
   const auto turn = group.exclude_background();
   if (!current_.finished_at) current_.finished_at = group.loop_position();
-  GOSSAMER_TRY(poll());
+  GOSSAMER_TRY(answer());
 
   const bool may_have_decided_alone =
       group.joining() && makes_collectives_ && !current_.call_before_iteration;
@@ -270,14 +266,13 @@ Result<> LoopFollower::follow(PeerId guide) {
   return connection_.group().send(guide, kFollowLoopTopic, request.SerializeAsString());
 }
 
-Result<> LoopFollower::poll() {
+Result<> LoopFollower::answer() {
   if (!env_.elastic()) return {};
   return exchange_messages(connection_.group());
 }
 
 Result<> LoopFollower::exchange_messages(Group& group) {
   const auto turn = group.exclude_background();
-  GOSSAMER_TRY(current_.background_status);
   GOSSAMER_TRY(receive_statuses(group));
   std::erase_if(current_.followers, [&](const auto& entry) { return !group.alive(entry.first); });
   GOSSAMER_TRY_ASSIGN(const auto requests,

@@ -27,6 +27,7 @@
 
 #include "runtime/coordination/worker_env.h"
 #include "runtime/group/data_plane/position.h"
+#include "runtime/group/protocol_driver.h"
 
 namespace gossamer {
 
@@ -40,7 +41,7 @@ namespace wire {
 class TrainingStateHeader;
 }
 
-class LoopFollower {
+class LoopFollower final : public Protocol {
  public:
   // The references must outlive this object, and this object must outlive the sessions.
   LoopFollower(WorkerEnv env, const LifeCycle& life, const RunConnection& connection, const LocalModel& model,
@@ -72,7 +73,7 @@ class LoopFollower {
   void save(wire::TrainingStateHeader& header) const;
   void load(const wire::TrainingStateHeader& header);
   // Exchanges messages with guides and followers, without blocking. Errors: corrupt.
-  Result<> poll();
+  Result<> answer() override;
 
   // Returns the step of an iteration without collectives: the first after the received state, or else the
   // second. May block until the donor has completed it. REQUIRES: this peer is in its dry run, as for the
@@ -111,7 +112,6 @@ class LoopFollower {
     std::optional<CallId> call_before_iteration;     // empty until it has begun an iteration as a member
     std::optional<std::uint64_t> epoch_step;
     std::optional<std::uint64_t> finished_at;  // a position
-    Result<> background_status;
   };
 
   enum class Unit { iteration, epoch };

@@ -325,7 +325,7 @@ std::uint64_t JobProgress::step_in_lockstep() {
   return step() - lead;
 }
 
-Result<> JobProgress::waiting() {
+Result<> JobProgress::poll() {
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
   check_for_collective();

@@ -39,12 +39,12 @@ namespace wire {
 class TrainingStateHeader;
 }
 
-class JobProgress {
+class JobProgress final : public Protocol {
  public:
   // `peers` is the number of ranks, including absent ones. The references must outlive this object.
   JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life, const RunConnection& connection,
               Reporter& reporter);
-  ~JobProgress();
+  ~JobProgress() override;
 
   // Says how the peers divide the micro-batches of each step.
   Balancer& balancer() const { return *balancer_; }
@@ -92,8 +92,7 @@ class JobProgress {
   // Decides on step() for the next iteration. All processes of a node must call it.
   Result<> update();
 
-  // Answers the other peers. Call it periodically while the session blocks.
-  Result<> waiting();
+  Result<> poll() override;
   // Tells the other peers that this one has taken its last step.
   Result<> finish();
 

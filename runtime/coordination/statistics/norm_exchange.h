@@ -57,7 +57,7 @@ class NormExchange {
 
   // Call before anything within a step that all peers do, and that may wait for another process.
   Result<> enter_barrier();
-  // Counts the session's own collectives as barriers. Call it from SessionObserver::waiting().
+  // Counts the session's own collectives as barriers. Call it while the session waits.
   void count_collectives();
   // Call before the exchange that ends `step`. `compute_time` is the duration of that step, without waits.
   Result<> end_step(std::uint64_t step, Duration compute_time);

@@ -46,19 +46,25 @@ bool has_entries(const wire::StatisticsMessage& message) {
 SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic)
     : session_(session),
       group_(group),
-      norms_(session, elastic, [this] { return poll(); }),
+      norms_(session, elastic, [this] { return exchange_messages(); }),
       sums_(
           session, elastic, AsyncAllReduce::Series::batch_statistics, BatchStatistics::add,
-          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)),
+          [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)),
       shadow_sums_(
           session, elastic, AsyncAllReduce::Series::gradient_samples, ShadowOptimizer::add,
-          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)),
+          [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)),
       moment_sums_(
           session, elastic, AsyncAllReduce::Series::second_moments, MomentSharing::add,
-          [this] { return poll(); }, std::bind_front(&SampleExchange::post, this)) {
-  if (waits())
-    session.group().serve_in_background(
-        [this] { background_status_ = catch_out_of_memory([this] { return poll(); }); });
+          [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)) {}
+
+Result<> SampleExchange::answer() {
+  if (!waits()) return {};
+  return exchange_messages();
+}
+
+Result<> SampleExchange::poll() {
+  norms_.count_collectives();
+  return exchange_messages();
 }
 
 Result<> SampleExchange::bundle(const std::function<Result<>()>& work) {
@@ -106,7 +112,7 @@ Result<> SampleExchange::send_pending(const LrScaleEstimator& estimator, std::ui
       GOSSAMER_TRY(send_sample(sample_partners(session_, number).to, number, bytes));
   }
   sent_through_ = through;
-  return poll();
+  return exchange_messages();
 }
 
 Result<> SampleExchange::send_held() {
@@ -137,17 +143,16 @@ bool SampleExchange::receive(PeerId from, std::string_view bytes) {
   return true;
 }
 
-Result<> SampleExchange::poll() {
+Result<> SampleExchange::exchange_messages() {
   const auto turn = session_.group().exclude_background();
-  GOSSAMER_TRY(background_status_);
   for (const auto& [peer, bytes] : session_.group().receive(kTrainingTopic)) {
     if (!receive(peer, bytes))
       return fail(Errc::corrupt, fmt::format("peer {} sent a malformed gradient sample", peer));
   }
-  return bundle([this] { return answer(); });
+  return bundle([this] { return send_replies(); });
 }
 
-Result<> SampleExchange::answer() {
+Result<> SampleExchange::send_replies() {
   while (!waits() && received_.size() > 2 * kSampleLag) received_.pop_front();
   if (!requests_.empty()) GOSSAMER_TRY(send_held());
   // A new member has no samples of the exchanges before its admission.
@@ -174,7 +179,7 @@ Result<std::string> SampleExchange::take(std::uint64_t number, PeerId from) {
     const std::uint32_t view = session_.group().view();
     Result<> status;
     GOSSAMER_TRY(session_.group().wait([&] {
-      status = poll();
+      status = exchange_messages();
       return !status || find() != received_.end() || session_.group().view() != view;
     }));
     GOSSAMER_TRY(status);

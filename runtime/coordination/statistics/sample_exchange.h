@@ -15,8 +15,8 @@
 //
 // Small messages cost more than their bytes, so those that one call produces for a partner travel as one.
 //
-// The methods are for the training thread. In a synchronous run, the session's background thread also calls
-// poll(), because the script may be blocked in a collective of its own while another peer needs an answer.
+// The methods are for the training thread. In a synchronous run, the session's background thread also
+// answers, because the script may be blocked in a collective of its own while another peer needs an answer.
 // Errors: those of the Group, and corrupt for a malformed message.
 #pragma once
 
@@ -36,10 +36,9 @@
 
 namespace gossamer {
 
-class SampleExchange {
+class SampleExchange final : public Protocol {
  public:
-  // `group` must outlive this object. `session` must not have started, and must be destroyed first, because
-  // its background thread calls poll().
+  // `group` must outlive this object, and `session` its last call.
   SampleExchange(ExchangeSession& session, const LocalGroup& group, bool elastic);
 
   NormExchange& norms() { return norms_; }
@@ -51,8 +50,9 @@ class SampleExchange {
   Result<> after_exchange(UpdateStatistics& statistics, std::uint64_t step);
   // Call after the last of this peer's `steps`, so that the others no longer wait for its statistics.
   Result<> finish(UpdateStatistics& statistics, std::uint64_t steps);
-  // Receives samples and answers requests. Call it from SessionObserver::waiting().
-  Result<> poll();
+
+  Result<> answer() override;
+  Result<> poll() override;
 
  private:
   struct Sample {
@@ -68,7 +68,8 @@ class SampleExchange {
   Result<> post(PeerId to, std::string message);
   // Passes the entries of a message to their receivers. Returns false if it is malformed.
   bool receive(PeerId from, std::string_view bytes);
-  Result<> answer();
+  Result<> exchange_messages();
+  Result<> send_replies();
   Result<> send_sample(PeerId to, std::uint64_t number, const std::string& history);
   Result<> request_sample(PeerId from, std::uint64_t number);
   // With `holds_last`, the sample `through` waits for the next call, or for a request.
@@ -83,7 +84,6 @@ class SampleExchange {
   AsyncAllReduce shadow_sums_;                // of the gradient samples
   AsyncAllReduce moment_sums_;                // of the second moments
   bool step_has_sums_ = false;                // before_exchange() has sent batch statistics
-  Result<> background_status_;                // returned by the next poll()
   std::uint64_t sent_through_ = 0;            // the number of the latest exchange that has sent its sample
   std::optional<Sample> held_;                // waits to travel with the next step's messages
   std::map<PeerId, std::uint64_t> requests_;  // unanswered

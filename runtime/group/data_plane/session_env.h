@@ -18,8 +18,8 @@ namespace gossamer {
 
 class Watchdog;
 
-// One turn of the thread that answers other peers while the caller computes; see PeerTracker. Returns whether
-// a control event should start the next turn at once, and not only after kBackgroundInterval.
+// One turn of the thread that answers other peers while the caller computes; see ProtocolDriver. Returns
+// whether a control event should start the next turn at once, and not only after kBackgroundInterval.
 using BackgroundTurn = std::function<bool()>;
 inline constexpr std::chrono::milliseconds kBackgroundInterval(50);
 

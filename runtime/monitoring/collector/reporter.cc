@@ -183,7 +183,6 @@ void Reporter::stop_clock() {
 
 Result<> Reporter::waiting() {
   if (!session_.attached()) return {};
-  if (setup_.on_wait) GOSSAMER_TRY(setup_.on_wait());
 
   const std::optional<PeerId> current = session_->group().aggregator();
   if (current && current != delivery_.aggregator()) {

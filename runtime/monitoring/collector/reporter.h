@@ -165,11 +165,11 @@ class Reporter final : public SessionObserver {
 
   // ---- Calls of the session.
 
-  // Calls ReporterSetup::on_wait, sends and handles pending messages, and follows changes of the aggregator.
+  // Sends and handles pending messages, and follows changes of the aggregator.
   // Does not wait for other peers. Call it between steps; the session also calls it while blocked. Does
   // nothing if no session is attached.
   //
-  // Returns Errc::corrupt for an invalid message, and passes on the errors of on_wait, of sending, and of
+  // Returns Errc::corrupt for an invalid message, and passes on the errors of sending and of
   // opening the files as the new aggregator. The aggregator also returns Errc::timed_out if all peers have
   // waited for each other for RunConfig::timeouts.hang, and Errc::diverged if the algorithm requires
   // identical models but their sketches differ.

@@ -44,7 +44,6 @@ struct ReporterSetup {
   std::function<Result<>(const DirectoryLock& lock)> prepare_out;  // optional; runs once `out` is locked
   ProgressOutput output = ProgressOutput::none;
   std::function<bool()> interrupted;  // optional; returning true makes a blocked session call fail
-  std::function<Result<>()> on_wait;  // optional; called periodically while the session blocks
   MakeObservers observe = {};         // optional; called when this peer becomes the aggregator
   // For hosts whose paths differ from those of rank 0: the directory to use instead of the one that
   // OutputLocation::share() receives. An empty string selects a directory of the same name in out/,

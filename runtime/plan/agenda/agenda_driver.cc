@@ -12,7 +12,7 @@ AgendaDriver::AgendaDriver(bool leads_node, const SessionPosition& position, Mes
       data_(data),
       peers_(peers),
       wait_(wait) {
-  peers_.set_listener([this] { return poll(); });
+  peers_.protocols().add(*this);
 }
 
 void AgendaDriver::follow_fragments(BlockHandler handler) {
@@ -46,7 +46,7 @@ std::vector<std::pair<PeerId, TimingReport::Speed>> AgendaDriver::take_speeds() 
 Result<> AgendaDriver::propose(AgendaEntry entry) {
   const auto turn = peers_.exclude_background();
   if (agenda_->entries().size() == entries_.size()) agenda_->propose(std::move(entry));
-  return poll();
+  return answer();
 }
 
 void AgendaDriver::refuse_fragments() {
@@ -72,7 +72,7 @@ void AgendaDriver::set_step(std::uint64_t step) {
 Result<> AgendaDriver::await(const std::function<bool()>& is_decided) {
   const auto turn = peers_.exclude_background();
   if (!takes_part()) return {};
-  GOSSAMER_TRY(poll());
+  GOSSAMER_TRY(answer());
   if (!is_decided()) GOSSAMER_TRY(wait_.for_control(is_decided));
   if (agenda_->entries().size() > entries_.size()) entries_ = agenda_->entries();
   return {};
@@ -90,13 +90,7 @@ Result<> AgendaDriver::follow_leader(std::string_view news) {
   return {};
 }
 
-Result<> AgendaDriver::poll() {
-  const auto turn = peers_.exclude_background();
-  if (status_) status_ = handle_messages();
-  return status_;
-}
-
-Result<> AgendaDriver::handle_messages() {
+Result<> AgendaDriver::answer() {
   if (!takes_part()) return receive_reports(/*view=*/nullptr);  // fixed shares compare their nominal counts
   const LockedEngine engine = data_.lock();
   if (peers_.is_elastic() && !(peers_.elastic() && peers_.elastic()->member())) return {};

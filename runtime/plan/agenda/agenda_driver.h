@@ -7,15 +7,15 @@
 // 3. Before a member prepares a round or announces a step, it calls await_round() or begin_step(), and then
 //    applies entries().
 //
-// The session calls poll() on whichever thread handles its events, so a peer also answers while it computes.
-// A run in which neither the fragments nor the shares may change has no Agenda, and sends nothing for it.
+// It is a Protocol of the session, so a peer also answers while it computes. A run in which neither the
+// fragments nor the shares may change has no Agenda, and sends nothing for it.
 //
 // Only the leader of a node takes part. The Worker passes its entries on to the sessions of the node's other
 // processes (runtime/coordination/node_planning.h).
 //
 // Obtain it from ExchangeSession::agenda(). Call it on the training thread. Only follow_fragments() and
-// report() allow the engine's lock to be held. Errors: corrupt after a malformed message, which all later
-// calls repeat; those of the WaitLoop.
+// report() allow the engine's lock to be held. Errors: corrupt after a malformed message; those of
+// the WaitLoop.
 #pragma once
 
 #include <cstdint>
@@ -27,6 +27,7 @@
 #include <vector>
 
 #include "runtime/group/data_plane/position.h"
+#include "runtime/group/protocol_driver.h"
 #include "runtime/plan/agenda/agenda.h"
 #include "runtime/plan/timing_report.h"
 
@@ -37,7 +38,7 @@ class Messenger;
 class PeerTracker;
 class WaitLoop;
 
-class AgendaDriver {
+class AgendaDriver final : public Protocol {
  public:
   // Takes a member's report, and may propose a change. It runs on either thread, with the engine's lock.
   using BlockHandler = std::function<void(PeerId from, const TimingReport::Block&, const View&, Agenda&)>;
@@ -79,13 +80,11 @@ class AgendaDriver {
   // On its other processes: takes the result of that call. Errors: corrupt.
   Result<> follow_leader(std::string_view news);
 
-  // Handles the messages that have arrived. It may run on the background thread.
-  Result<> poll();
+  Result<> answer() override;
 
  private:
   bool takes_part() const { return leads_node_ && (handle_block_ || follows_shares_); }
   void open_agenda();
-  Result<> handle_messages();
   Result<> receive_reports(const View* view);
   Result<> await(const std::function<bool()>& is_decided);
 
@@ -105,7 +104,6 @@ class AgendaDriver {
   std::optional<Agenda> agenda_;  // set if takes_part() has ever been true
   std::uint64_t step_ = 0;        // the one that is in progress or about to begin
   std::vector<std::pair<PeerId, TimingReport::Speed>> speeds_;
-  Result<> status_;
 };
 
 }  // namespace gossamer

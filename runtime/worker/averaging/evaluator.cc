@@ -108,7 +108,7 @@ Result<> Evaluator::retire() { return connection_.safepoints().retire(); }
 
 // If this peer is stuck while another one has ended the evaluation, that one may have skipped a collective.
 // Announcing the end lets it move on, so that the session can report the mismatch instead of deadlocking.
-Result<> Evaluator::waiting() {
+Result<> Evaluator::poll() {
   if (!is_awaited_ || connection_.session().stats().waiting < env_.config.timeouts.stall) return {};
   GOSSAMER_TRY(receive_announcements());
   for (const auto& [peer, count] : participants_)

@@ -16,6 +16,7 @@
 #include "base/ids.h"
 #include "base/result.h"
 #include "runtime/coordination/worker_env.h"
+#include "runtime/group/protocol_driver.h"
 
 namespace gossamer {
 
@@ -47,7 +48,7 @@ enum class Attendance : std::uint8_t {
   optional,
 };
 
-class Evaluator {
+class Evaluator final : public Protocol {
  public:
   // `observer` may be null. It and the references must outlive this object.
   Evaluator(WorkerEnv env, EvaluationObserver* observer, const LifeCycle& life,
@@ -61,8 +62,8 @@ class Evaluator {
   Result<> end(bool wait);
   // Declares that this peer will come to no further optional evaluation. Call it after the last step.
   Result<> retire();
-  // The Worker calls this periodically while the session blocks.
-  Result<> waiting();
+
+  Result<> poll() override;
 
  private:
   Result<> gather_participants();

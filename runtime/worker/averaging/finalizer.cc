@@ -291,7 +291,7 @@ Result<> Finalizer::leave_stopped() {
 
   // The other members of an elastic run must not wait for this peer's disk, so it leaves first.
   if (stopping && env_.elastic()) {
-    job_stop_.wait_for_confirmations(session.group());
+    job_stop_.wait_for_confirmations();
     reporter_.incidents().failed(reason);
     session.abort(reason);
   }
@@ -370,8 +370,7 @@ Result<> Finalizer::send_last_record() {
 }
 
 void Finalizer::record_early_exit() {
-  saver_.coordinator().record_exit(
-      {.is_saved = saver_.saved_for_exit(), .stopping = job_stop_.confirmed(connection_.group())});
+  saver_.coordinator().record_exit({.is_saved = saver_.saved_for_exit(), .stopping = job_stop_.confirmed()});
 }
 
 // The exit code says the same, but a wrapper such as torchrun hides it from the launcher.

@@ -13,6 +13,7 @@ coordination_sources = files(
   'progress/balancer.cc',
   'progress/job_progress.cc',
   'progress/loop_totals.cc',
+  'progress/progress_table.cc',
   'progress/step_counts.cc',
   'progress/step_window.cc',
   'statistics/async_all_reduce.cc',

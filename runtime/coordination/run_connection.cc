@@ -2,6 +2,7 @@
 
 #include <utility>
 
+#include "runtime/coordination/progress/progress_table.h"
 #include "runtime/coordination/safepoint_driver.h"
 #include "runtime/coordination/statistics/sample_exchange.h"
 #include "runtime/monitoring/collector/reporter.h"
@@ -49,6 +50,7 @@ Result<> RunConnection::open_session(SessionOptions options) {
   options_.session.rank = group().rank();  // in case the rendezvous has assigned it
   samples_ = std::make_unique<SampleExchange>(*session_, env_.node, env_.elastic());
   safepoints_ = std::make_unique<SafepointDriver>(env_.config, group(), env_.clock, life_.stop_flag());
+  peer_progress_ = std::make_unique<ProgressTable>(group());
   return {};
 }
 
@@ -59,6 +61,7 @@ void RunConnection::close() {
   session_.reset();
   samples_.reset();
   safepoints_.reset();
+  peer_progress_.reset();
   training_members_ = 0;
 }
 

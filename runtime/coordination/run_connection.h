@@ -22,6 +22,7 @@
 
 namespace gossamer {
 
+class ProgressTable;
 class Reporter;
 class SafepointDriver;
 class SampleExchange;
@@ -68,6 +69,7 @@ class RunConnection {
   Group& group() const { return session_->group(); }
   SampleExchange& samples() const { return *samples_; }
   SafepointDriver& safepoints() const { return *safepoints_; }
+  ProgressTable& peer_progress() const { return *peer_progress_; }
 
   // Whether this is the first process of Group::root(), which logs on behalf of the whole run.
   bool is_root() const { return group().rank() == group().root() && env_.node.is_leader(); }
@@ -96,6 +98,7 @@ class RunConnection {
   std::optional<NodeMembership> node_membership_;  // only in an elastic node
   std::unique_ptr<SampleExchange> samples_;
   std::unique_ptr<SafepointDriver> safepoints_;
+  std::unique_ptr<ProgressTable> peer_progress_;
   std::unique_ptr<ExchangeSession> session_;  // last, because its threads use the members above
 };
 

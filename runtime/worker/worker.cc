@@ -221,13 +221,13 @@ Result<> Worker::connect() {
   });
 }
 
-// The order matters. A stop of the job becomes this process's request first, and the saver then acts on that.
+// Each follows those whose results it uses. For example, the saver acts on the request that JobStop makes.
 void Worker::add_protocols() {
   ProtocolDriver& protocols = connection_->group().protocols();
   protocols.add(*job_stop_);
   protocols.add(connection_->samples());
+  protocols.add(connection_->peer_progress());
   protocols.add(*progress_);
-  protocols.add(*follower_);
   protocols.add(*evaluator_);
   protocols.add(*saver_);
   protocols.add(connection_->safepoints());

@@ -49,7 +49,7 @@ TEST_F(ControlMessages, StepsWithoutRequestsNeedNone) {
   const CountedRun run(make_setup(""));
   for (const std::string_view topic : {Agenda::kTopic, TimingReport::kTopic})
     EXPECT_EQ(run.sent(topic), 0u) << topic;
-  for (const char* const topic : {"job-stop", "stop-notice"})
+  for (const char* const topic : {"job-stop", "stop-notice", "progress", "watch-progress"})
     EXPECT_EQ(run.sent(Group::application_topic(topic)), 0u) << topic;
   // The peers agree only on the end of their loops.
   const std::string safepoints = Group::application_topic("safepoint");

@@ -2,7 +2,6 @@
 
 #include <fmt/format.h>
 
-#include "kernels/buffer.h"
 #include "runtime/coordination/messages.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/coordination/run_connection.h"
@@ -11,9 +10,6 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kFollowLoopTopic = "follow-loop";
-constexpr std::string_view kLoopStatusTopic = "loop-status";
-constexpr std::size_t kRememberedCollectiveSteps = 4096;
 constexpr int kMaxNestedLoops = 2;  // over epochs and over their batches
 
 }  // namespace
@@ -26,10 +22,9 @@ Result<bool> LoopFollower::confirm_iteration() {
   if (connection_.in_dry_run()) return true;
 
   Group& group = connection_.group();
-  const auto turn = group.exclude_background();
   group.begin_step();
   current_.call_before_iteration = group.last_collective();
-  GOSSAMER_TRY(answer());
+  GOSSAMER_TRY(connection_.peer_progress().tell_watchers());
   return true;
 }
 
@@ -37,9 +32,8 @@ Result<bool> LoopFollower::confirm_epoch() {
   if (!env_.elastic()) return true;
   GOSSAMER_TRY_ASSIGN(const bool continues, confirm(Unit::epoch));
   if (!continues) return false;
-  const auto turn = connection_.group().exclude_background();
-  current_.epoch_step = progress_.step();
-  GOSSAMER_TRY(answer());
+  const auto begin_epoch = [this](PeerProgress& own) { own.epoch_step = progress_.step(); };
+  GOSSAMER_TRY(connection_.peer_progress().update(begin_epoch));
   return true;
 }
 
@@ -56,9 +50,7 @@ Result<bool> LoopFollower::confirm(Unit unit) {
   if (refusals_ > kMaxNestedLoops)
     return fail(Errc::finished,
                 "the other peers have finished training, so this peer begins no further loop");
-  Group& group = connection_.group();
-  const auto turn = group.exclude_background();
-  current_.finished_at = group.loop_position();
+  GOSSAMER_TRY(mark_finished());
   connection_.session().admission().leave_collectives();  // the members make none before they finish
   return false;
 }
@@ -97,7 +89,7 @@ Result<std::optional<LoopFollower::Verdict>> LoopFollower::find_verdict(Unit uni
   Verdict verdict = Verdict::no_guide;
   for (const PeerId guide : admission.earlier_members()) {
     GOSSAMER_TRY(follow(guide));
-    const std::optional<Status>& status = current_.guides.at(guide);
+    const std::optional<PeerProgress> status = connection_.peer_progress().watched(guide);
     if (!status) return std::nullopt;
     if (status->position > position) return Verdict::members_continue;
     if (unit == Unit::epoch && status->epoch_step == step) return Verdict::members_continue;
@@ -118,7 +110,7 @@ Result<std::optional<LoopFollower::Verdict>> LoopFollower::find_verdict(Unit uni
 Result<> LoopFollower::wait(const std::function<Result<bool>()>& done, std::optional<Time> deadline) {
   Result<bool> is_done = false;
   const auto is_over = [&] {
-    is_done = answer().and_then(done);
+    is_done = done();
     return !is_done || *is_done || life_.stop_requested();
   };
   const Result<> waited = connection_.group().wait(is_over, deadline);
@@ -131,22 +123,12 @@ void LoopFollower::note_collective(bool ends_epoch) {
   if (!iteration_) return;  // it belongs to the program's setup
   makes_collectives_ = true;
   if (ends_epoch) epochs_end_with_collectives_ = true;
-  const auto turn = connection_.group().exclude_background();
-  collective_steps_.insert(*iteration_);
-  if (collective_steps_.size() <= kRememberedCollectiveSteps) return;
-  collective_steps_.erase(collective_steps_.begin());
-  remembered_from_ = *collective_steps_.begin();
-}
-
-void LoopFollower::session_opened() {
-  if (!env_.elastic()) return;
-  current_ = SessionState();
+  connection_.peer_progress().note_collective(*iteration_);
 }
 
 Result<> LoopFollower::session_started() {
   if (!connection_.group().joining()) return {};
   const Admission& admission = connection_.session().admission();
-  const auto turn = connection_.group().exclude_background();
   if (!current_.since) current_.since = progress_.step();
   if (connection_.in_dry_run()) return follow(admission.donor());
   if (!env_.config.external_loop) return {};  // the built-in trainer makes no collective calls
@@ -184,14 +166,12 @@ Result<std::optional<std::uint64_t>> LoopFollower::find_iteration_for_dry_run() 
   // Waiting for the donor costs this peer a step, which a program without collectives should not pay.
   if (!makes_collectives_ && !has_missed_collective()) return current_.since;
 
-  const auto turn = connection_.group().exclude_background();
   const Time deadline = env_.clock.now() + env_.config.timeouts.join;
   GOSSAMER_TRY_ASSIGN(bool is_free, wait_for_donors_iteration(deadline));
-  const std::optional<Status> status = donor_status();
+  const std::optional<PeerProgress> status = donor_status();
   // A periodic call, such as an evaluation, leaves the next iteration free.
   if (status && status->next_collective_step == current_.since) {
     ++*current_.since;
-    current_.guides.clear();
     GOSSAMER_TRY(follow(connection_.session().admission().donor()));
     GOSSAMER_TRY_ASSIGN(is_free, wait_for_donors_iteration(deadline));
   }
@@ -207,7 +187,7 @@ Result<bool> LoopFollower::wait_for_donors_iteration(Time deadline) {
   bool is_free = false;
   const auto is_decided = [&]() -> Result<bool> {
     if (!group.alive(donor)) return true;
-    const std::optional<Status> status = donor_status();
+    const std::optional<PeerProgress> status = donor_status();
     if (!status) return false;
     if (status->finished || status->next_collective_step == step) return true;
     if (!group.receive(kPausedTopic).empty()) return true;
@@ -218,34 +198,30 @@ Result<bool> LoopFollower::wait_for_donors_iteration(Time deadline) {
   return is_free;
 }
 
-std::optional<LoopFollower::Status> LoopFollower::donor_status() const {
-  const auto turn = connection_.group().exclude_background();
+std::optional<PeerProgress> LoopFollower::donor_status() const {
   const PeerId donor = connection_.session().admission().donor();
   if (!connection_.group().alive(donor)) return std::nullopt;
-  return current_.guides.at(donor);
+  return connection_.peer_progress().watched(donor);
 }
 
 std::optional<std::uint64_t> LoopFollower::donor_step() const {
-  const std::optional<Status> status = donor_status();
+  const std::optional<PeerProgress> status = donor_status();
   if (!status) return std::nullopt;
   return steps_at_position(status->position);
 }
 
 bool LoopFollower::has_missed_collective() const {
-  const std::optional<Status> status = donor_status();
+  const std::optional<PeerProgress> status = donor_status();
   if (!status) return makes_collectives_;
   return status->next_collective_step.has_value();
 }
 
 Result<> LoopFollower::finish() {
   if (!env_.elastic()) return {};
-  Group& group = connection_.group();
-  const auto turn = group.exclude_background();
-  if (!current_.finished_at) current_.finished_at = group.loop_position();
-  GOSSAMER_TRY(answer());
+  GOSSAMER_TRY(mark_finished());
 
   const bool may_have_decided_alone =
-      group.joining() && makes_collectives_ && !current_.call_before_iteration;
+      connection_.group().joining() && makes_collectives_ && !current_.call_before_iteration;
   // A peer that is evicted while it finishes calls this again, after it has rejoined.
   if (!may_have_decided_alone) may_finish_ = true;
   if (may_finish_) return {};
@@ -258,73 +234,12 @@ Result<> LoopFollower::finish() {
                           progress_.step()));
 }
 
-Result<> LoopFollower::follow(PeerId guide) {
-  if (current_.guides.contains(guide)) return {};
-  current_.guides[guide] = std::nullopt;
-  wire::WorkerMessage request;
-  request.set_follows_since(*current_.since);
-  return connection_.group().send(guide, kFollowLoopTopic, request.SerializeAsString());
+Result<> LoopFollower::follow(PeerId guide) const {
+  return connection_.peer_progress().watch(guide, *current_.since);
 }
 
-Result<> LoopFollower::answer() {
-  if (!env_.elastic()) return {};
-  return exchange_messages(connection_.group());
-}
-
-Result<> LoopFollower::exchange_messages(Group& group) {
-  const auto turn = group.exclude_background();
-  GOSSAMER_TRY(receive_statuses(group));
-  std::erase_if(current_.followers, [&](const auto& entry) { return !group.alive(entry.first); });
-  GOSSAMER_TRY_ASSIGN(const auto requests,
-                      worker_messages::receive(group, kFollowLoopTopic, wire::WorkerMessage::kFollowsSince));
-  for (const auto& [sender, message] : requests)
-    current_.followers[sender] = {.since = message.follows_since()};
-  for (auto& [rank, follower] : current_.followers) GOSSAMER_TRY(send_status(group, rank, follower));
-  return {};
-}
-
-Result<> LoopFollower::receive_statuses(Group& group) {
-  GOSSAMER_TRY_ASSIGN(const auto received,
-                      worker_messages::receive(group, kLoopStatusTopic, wire::WorkerMessage::kLoopStatus));
-  for (const auto& [sender, message] : received) {
-    const wire::LoopStatus& from = message.loop_status();
-    // It may be meant for an earlier process of this rank.
-    if (!current_.guides.contains(sender) || from.since() != current_.since) continue;
-    Status status;
-    status.position = from.position();
-    status.last_call = {from.call_step(), from.call_number()};
-    if (from.has_epoch_step()) status.epoch_step = from.epoch_step();
-    if (from.has_next_collective_step()) status.next_collective_step = from.next_collective_step();
-    status.finished = from.finished();
-    current_.guides[sender] = status;
-  }
-  return {};
-}
-
-// Does nothing if the status has not changed.
-Result<> LoopFollower::send_status(Group& group, PeerId to, Follower& follower) const {
-  Status status;
-  status.position = current_.finished_at.value_or(group.loop_position());
-  status.finished = current_.finished_at.has_value();
-  status.epoch_step = current_.epoch_step;
-  const bool is_between_steps = status.position == position_after_steps(steps_at_position(status.position));
-  if (is_between_steps && !status.finished) status.last_call = group.last_collective();
-  const auto next = collective_steps_.lower_bound(follower.since);
-  if (next != collective_steps_.end()) status.next_collective_step = *next;
-  if (follower.since < remembered_from_) status.next_collective_step = follower.since;
-  if (follower.sent == status) return {};
-  follower.sent = status;
-
-  wire::WorkerMessage message;
-  wire::LoopStatus& encoded = *message.mutable_loop_status();
-  encoded.set_since(follower.since);
-  encoded.set_position(status.position);
-  encoded.set_call_step(status.last_call.step);
-  encoded.set_call_number(status.last_call.number);
-  if (status.epoch_step) encoded.set_epoch_step(*status.epoch_step);
-  if (status.next_collective_step) encoded.set_next_collective_step(*status.next_collective_step);
-  encoded.set_finished(status.finished);
-  return group.send(to, kLoopStatusTopic, message.SerializeAsString());
+Result<> LoopFollower::mark_finished() {
+  return connection_.peer_progress().update([](PeerProgress& own) { own.finished = true; });
 }
 
 }  // namespace gossamer

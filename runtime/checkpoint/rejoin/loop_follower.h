@@ -2,8 +2,8 @@
 //
 // A program may leave its loop at any time, typically because of the result of a collective. A peer that has
 // joined late may miss that collective, or lack the history that the decision depends on, such as the best
-// loss so far. It therefore follows a "guide", which is a peer that was a member before it, and which tells
-// it how far its own loop has come. That answers three questions:
+// loss so far. It therefore follows a "guide", which is a peer that was a member before it, and watches
+// that peer's record in the ProgressTable. That answers three questions:
 //
 //   - May the peer begin the next iteration? Before its first one, and after each collective, it waits until
 //     the guide has begun that iteration. If the guide has left its loop instead, so does this peer.
@@ -16,22 +16,18 @@
 // A guide never waits for its followers, and was admitted before them, so these waits cannot form a cycle.
 // Each process of a node follows its counterpart. With fixed membership, this class does nothing.
 //
-// The methods are for the training thread. The session's background thread also answers followers.
+// Not thread-safe.
 #pragma once
 
 #include <cstdint>
 #include <functional>
-#include <map>
 #include <optional>
-#include <set>
 
+#include "runtime/coordination/progress/progress_table.h"
 #include "runtime/coordination/worker_env.h"
-#include "runtime/group/data_plane/position.h"
-#include "runtime/group/protocol_driver.h"
 
 namespace gossamer {
 
-class Group;
 class JobProgress;
 class LifeCycle;
 class LocalModel;
@@ -41,9 +37,9 @@ namespace wire {
 class TrainingStateHeader;
 }
 
-class LoopFollower final : public Protocol {
+class LoopFollower {
  public:
-  // The references must outlive this object, and this object must outlive the sessions.
+  // The references must outlive this object.
   LoopFollower(WorkerEnv env, const LifeCycle& life, const RunConnection& connection, const LocalModel& model,
                JobProgress& progress)
       : env_(env), life_(life), connection_(connection), model_(model), progress_(progress) {}
@@ -66,14 +62,12 @@ class LoopFollower final : public Protocol {
   // For the Worker and its parts.
 
   // Call for each new session, before it starts.
-  void session_opened();
+  void session_opened() { current_ = SessionState(); }
   // Call after each successful ExchangeSession::start().
   Result<> session_started();
   // These transfer what is known about the program from a member to a joining peer.
   void save(wire::TrainingStateHeader& header) const;
   void load(const wire::TrainingStateHeader& header);
-  // Exchanges messages with guides and followers, without blocking. Errors: corrupt.
-  Result<> answer() override;
 
   // Returns the step of an iteration without collectives: the first after the received state, or else the
   // second. May block until the donor has completed it. REQUIRES: this peer is in its dry run, as for the
@@ -88,30 +82,10 @@ class LoopFollower final : public Protocol {
   Result<> finish();
 
  private:
-  // See wire::LoopStatus.
-  struct Status {
-    std::uint64_t position = 0;
-    CallId last_call;
-    std::optional<std::uint64_t> epoch_step;
-    std::optional<std::uint64_t> next_collective_step;
-    bool finished = false;
-
-    bool operator==(const Status&) const = default;
-  };
-
-  struct Follower {
-    std::uint64_t since = 0;  // the step of its state
-    std::optional<Status> sent = {};
-  };
-
-  // What this peer knows in its current session. Guarded by Group::exclude_background().
+  // What this peer knows in its current session.
   struct SessionState {
-    std::map<PeerId, Follower> followers;
-    std::map<PeerId, std::optional<Status>> guides;  // those that have been asked
-    std::optional<std::uint64_t> since;              // the step of its first state or its dry run
-    std::optional<CallId> call_before_iteration;     // empty until it has begun an iteration as a member
-    std::optional<std::uint64_t> epoch_step;
-    std::optional<std::uint64_t> finished_at;  // a position
+    std::optional<std::uint64_t> since;           // the step of its first state or its dry run
+    std::optional<CallId> call_before_iteration;  // empty until it has begun an iteration as a member
   };
 
   enum class Unit { iteration, epoch };
@@ -123,11 +97,9 @@ class LoopFollower final : public Protocol {
   Result<std::optional<Verdict>> find_verdict(Unit unit);
   Result<> wait(const std::function<Result<bool>()>& done, std::optional<Time> deadline = {});
   Result<bool> wait_for_donors_iteration(Time deadline);
-  Result<> follow(PeerId guide);
-  std::optional<Status> donor_status() const;
-  Result<> exchange_messages(Group& group);
-  Result<> receive_statuses(Group& group);
-  Result<> send_status(Group& group, PeerId to, Follower& follower) const;
+  Result<> follow(PeerId guide) const;
+  std::optional<PeerProgress> donor_status() const;
+  Result<> mark_finished();
 
   const WorkerEnv env_;
   const LifeCycle& life_;
@@ -138,11 +110,9 @@ class LoopFollower final : public Protocol {
   SessionState current_;
   bool makes_collectives_ = false;  // the program has made one since the run's first iteration began
   bool epochs_end_with_collectives_ = false;
-  bool may_finish_ = false;                   // the program has left its loop, and not because it was alone
-  std::optional<std::uint64_t> iteration_;    // the step of the latest one
-  std::set<std::uint64_t> collective_steps_;  // the recent iterations that had one; guarded like `current_`
-  std::uint64_t remembered_from_ = 0;         // earlier ones have been dropped from that set
-  int refusals_ = 0;                          // since the members have finished
+  bool may_finish_ = false;                 // the program has left its loop, and not because it was alone
+  std::optional<std::uint64_t> iteration_;  // the step of the latest one
+  int refusals_ = 0;                        // since the members have finished
 };
 
 }  // namespace gossamer

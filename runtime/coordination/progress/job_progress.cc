@@ -14,10 +14,6 @@
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kFirstCollectiveTopic = "loop-call";
-constexpr std::string_view kLoopTopic = "loop-range";
-constexpr std::string_view kLoopsDifferTopic = "loops-differ";
-
 // How many steps a count may differ from the mean before a peer follows the mean. This is about the
 // error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
@@ -32,11 +28,6 @@ PeerId member_after_self(const Group& group) {
 }
 
 }  // namespace
-
-bool JobProgress::Loop::conflicts_with(const Loop& other) const {
-  const bool overlaps = std::max(begin, other.begin) < std::min(end, other.end);
-  return overlaps && end != other.end;
-}
 
 JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life,
                          const RunConnection& connection, Reporter& reporter)
@@ -85,47 +76,52 @@ void JobProgress::begin_loop(std::uint64_t end) {
   // If the program has left the previous loop early, other peers may still be in it. The two loops must not
   // overlap, or they would look like a conflict.
   if (loop_) begin = std::max({begin, loop_->begin, loop_->end});
-  loop_ = Loop{begin, end};
+  loop_ = LoopRange{begin, end};
   has_new_loop_ = true;
 }
 
+// Every record counts, because the sender may have run a whole loop while this peer was busy.
+void JobProgress::read_news() {
+  const std::vector<PeerProgress> news = connection_.peer_progress().take_news();
+  if (!shares_work()) return;
+  for (const PeerProgress& other : news) {
+    if (loop_ && loop_->conflicts_with(other.loop)) has_conflict_ = true;
+    if (other.loops_differ) loops_differ_ = true;
+    if (other.first_collective) note_first_collective(*other.first_collective);
+  }
+}
+
+void JobProgress::note_first_collective(std::uint64_t step) {
+  first_collective_ = std::min(step, first_collective_.value_or(step));
+}
+
+// Also compares that loop with the records that have arrived before it began.
 Result<> JobProgress::send_new_loop() {
   if (!has_new_loop_) return {};
-  Group& group = connection_.group();
-  const PeerId next = member_after_self(group);
-  if (next == group.rank()) return {};
+  ProgressTable& table = connection_.peer_progress();
+  for (const PeerProgress& other : table.records())
+    if (loop_->conflicts_with(other.loop)) has_conflict_ = true;
+
+  const PeerId next = member_after_self(connection_.group());
+  if (next == connection_.group().rank()) return {};
   has_new_loop_ = false;
-  wire::WorkerMessage message;
-  message.mutable_loop_range()->set_begin(loop_->begin);
-  message.mutable_loop_range()->set_end(loop_->end);
-  return group.send(next, kLoopTopic, message.SerializeAsString());
+  GOSSAMER_TRY(table.update([this](PeerProgress& own) { own.loop = *loop_; }));
+  return table.send_to(next);
 }
 
 // Each member compares its loop with that of the member before it, and tells all peers if they conflict.
 Result<> JobProgress::compare_loops() {
+  read_news();
   if (!shares_work() || !env_.node.is_leader() || life_.finished()) return {};
   // The built-in trainer derives its total from settings that all peers have in common.
   if (!env_.config.external_loop) return {};
   GOSSAMER_TRY(send_new_loop());
 
-  Group& group = connection_.group();
-  const Loop own = loop_.value_or(Loop());
-  bool conflicts = neighbours_loop_.conflicts_with(own);
-  GOSSAMER_TRY_ASSIGN(const auto loops,
-                      worker_messages::receive(group, kLoopTopic, wire::WorkerMessage::kLoopRange));
-  for (const auto& [sender, message] : loops) {
-    neighbours_loop_ = {message.loop_range().begin(), message.loop_range().end()};
-    if (neighbours_loop_.conflicts_with(own)) conflicts = true;
-  }
-
-  GOSSAMER_TRY_ASSIGN(const auto notices,
-                      worker_messages::receive(group, kLoopsDifferTopic, wire::WorkerMessage::kLoopsDiffer));
-  if (!notices.empty()) loops_differ_ = true;
-  if (conflicts && !loops_differ_) {
+  if (has_conflict_ && !loops_differ_) {
     loops_differ_ = true;
-    wire::WorkerMessage notice;
-    notice.set_loops_differ(true);
-    GOSSAMER_TRY(group.send(kAllPeers, kLoopsDifferTopic, notice.SerializeAsString()));
+    ProgressTable& table = connection_.peer_progress();
+    GOSSAMER_TRY(table.update([](PeerProgress& own) { own.loops_differ = true; }));
+    GOSSAMER_TRY(table.send_to(kAllPeers));
   }
   if (loops_differ_)
     warn_not_shared(
@@ -182,12 +178,12 @@ Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
   counts_.load(header.counts());
   offset_ = header.offset();
   follows_mean_ = header.follows_mean();
-  loops_differ_ = header.loops_differ();
   has_fixed_steps_ = header.has_fixed_steps();
   own_first_collective_.reset();
   if (header.has_own_first_collective()) own_first_collective_ = header.own_first_collective();
-  first_collective_.reset();
-  if (header.has_first_collective()) first_collective_ = header.first_collective();
+  // Announcements may have reached this peer after the member had sent its state.
+  if (header.loops_differ()) loops_differ_ = true;
+  if (header.has_first_collective()) note_first_collective(header.first_collective());
   needs_update_ = false;
   iteration_.reset();
   return {};
@@ -242,26 +238,19 @@ void JobProgress::count_exact_step() {
 }
 
 Result<> JobProgress::exchange_messages() {
-  Group& group = connection_.group();
-  const auto is_earliest = [this](std::uint64_t call) {
-    return !first_collective_ || call < *first_collective_;
-  };
-  GOSSAMER_TRY_ASSIGN(const auto calls, worker_messages::receive(group, kFirstCollectiveTopic,
-                                                                 wire::WorkerMessage::kFirstCollectiveStep));
-  for (const auto& [sender, message] : calls)
-    if (is_earliest(message.first_collective_step())) first_collective_ = message.first_collective_step();
-  if (own_first_collective_ && is_earliest(*own_first_collective_)) {
+  read_news();
+  if (own_first_collective_ && (!first_collective_ || *own_first_collective_ < *first_collective_)) {
     first_collective_ = own_first_collective_;
-    wire::WorkerMessage message;
-    message.set_first_collective_step(*first_collective_);
-    GOSSAMER_TRY(group.send(kAllPeers, kFirstCollectiveTopic, message.SerializeAsString()));
+    ProgressTable& table = connection_.peer_progress();
+    GOSSAMER_TRY(table.update([this](PeerProgress& own) { own.first_collective = first_collective_; }));
+    GOSSAMER_TRY(table.send_to(kAllPeers));
   }
   if (first_collective_)
     warn_not_shared(
         fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
                     *first_collective_),
         "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
-  return counts_.receive(group);
+  return counts_.receive(connection_.group());
 }
 
 Result<> JobProgress::wait_for_recent_counts() {

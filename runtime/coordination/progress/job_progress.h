@@ -25,6 +25,7 @@
 #include <optional>
 #include <string_view>
 
+#include "runtime/coordination/progress/progress_table.h"
 #include "runtime/coordination/progress/step_counts.h"
 #include "runtime/coordination/worker_env.h"
 
@@ -103,20 +104,13 @@ class JobProgress final : public Protocol {
     std::uint64_t collectives_before = 0;  // Group::collectives_begun() at its start
   };
 
-  // The steps of the job that a loop covers. If all peers run the same loops, any two of those either have
-  // the same end or are disjoint, however far apart the peers are.
-  struct Loop {
-    std::uint64_t begin = 0;
-    std::uint64_t end = 0;
-
-    bool conflicts_with(const Loop& other) const;
-  };
-
   bool shares_work() const;
   bool exchanges_counts() const;
   bool has_periodic_collectives() const;
   void check_for_collective();
   void begin_loop(std::uint64_t end);
+  void read_news();
+  void note_first_collective(std::uint64_t step);
   Result<> send_new_loop();
   Result<> compare_loops();
   void count_exact_step();
@@ -142,10 +136,10 @@ class JobProgress final : public Protocol {
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
   std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
 
-  std::optional<Loop> loop_;   // the latest one that had a total
-  Loop neighbours_loop_;       // likewise, of the member before this one
-  bool has_new_loop_ = false;  // `loop_` has yet to be sent to the next member
-  bool loops_differ_ = false;  // between any two peers
+  std::optional<LoopRange> loop_;  // the latest one that had a total
+  bool has_new_loop_ = false;      // `loop_` has yet to be sent to the next member
+  bool has_conflict_ = false;      // this peer has seen a loop that conflicts with its own
+  bool loops_differ_ = false;      // any peer has announced that
   bool has_warned_ = false;
 };
 

@@ -3,6 +3,7 @@
 #include <algorithm>
 
 #include "runtime/coordination/messages.h"
+#include "runtime/coordination/progress/progress_table.h"
 #include "runtime/coordination/run_connection.h"
 #include "runtime/coordination/safepoint_driver.h"
 #include "runtime/monitoring/collector/reporter.h"
@@ -10,8 +11,6 @@
 
 namespace gossamer {
 namespace {
-
-constexpr std::string_view kEvaluationTopic = "evaluation";
 
 // An evicted peer evaluates alone, and learns of the eviction in its next step.
 Result<> ignore_eviction(const Result<>& status) {
@@ -66,7 +65,7 @@ Result<> Evaluator::gather_participants() {
   Group& group = connection_.group();
   view_ = group.view();
   wire::WorkerMessage own;
-  own.set_evaluations_ended(own_ended_);
+  own.set_evaluations_ended(connection_.peer_progress().own().evaluations_ended);
   GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
   for (const auto& [peer, message] : all)
     if (peer != group.rank()) participants_[peer] = message.evaluations_ended();
@@ -92,16 +91,13 @@ Result<> Evaluator::end(bool wait) {
 // Any change of the membership also ends the wait.
 Result<> Evaluator::wait_for_participants() {
   Group& group = connection_.group();
-  Result<> received;
   const auto is_over = [&] {
-    if (received) received = receive_announcements();
-    if (!received || group.view() != view_) return true;
+    if (group.view() != view_) return true;
     for (const auto& [peer, count] : participants_)
       if (!has_ended(peer) && group.member(peer) && group.alive(peer)) return false;
     return true;
   };
-  GOSSAMER_TRY(ignore_eviction(group.wait(is_over)));
-  return received;
+  return ignore_eviction(group.wait(is_over));
 }
 
 Result<> Evaluator::retire() { return connection_.safepoints().retire(); }
@@ -110,7 +106,6 @@ Result<> Evaluator::retire() { return connection_.safepoints().retire(); }
 // Announcing the end lets it move on, so that the session can report the mismatch instead of deadlocking.
 Result<> Evaluator::poll() {
   if (!is_awaited_ || connection_.session().stats().waiting < env_.config.timeouts.stall) return {};
-  GOSSAMER_TRY(receive_announcements());
   for (const auto& [peer, count] : participants_)
     if (has_ended(peer)) return announce_end();
   return {};
@@ -119,22 +114,14 @@ Result<> Evaluator::poll() {
 Result<> Evaluator::announce_end() {
   if (!is_awaited_) return {};
   is_awaited_ = false;
-  ++own_ended_;
-  wire::WorkerMessage message;
-  message.set_evaluations_ended(own_ended_);
-  return connection_.group().send(kAllPeers, kEvaluationTopic, message.SerializeAsString());
-}
-
-Result<> Evaluator::receive_announcements() {
-  GOSSAMER_TRY_ASSIGN(const auto received, worker_messages::receive(connection_.group(), kEvaluationTopic,
-                                                                    wire::WorkerMessage::kEvaluationsEnded));
-  for (const auto& [sender, message] : received) ended_[sender] = message.evaluations_ended();
-  return {};
+  ProgressTable& table = connection_.peer_progress();
+  GOSSAMER_TRY(table.update([](PeerProgress& own) { ++own.evaluations_ended; }));
+  return table.send_to(kAllPeers);
 }
 
 bool Evaluator::has_ended(PeerId participant) const {
-  const auto announced = ended_.find(participant);
-  return announced != ended_.end() && announced->second > participants_.at(participant);
+  const std::optional<PeerProgress> record = connection_.peer_progress().of(participant);
+  return record && record->evaluations_ended > participants_.at(participant);
 }
 
 }  // namespace gossamer

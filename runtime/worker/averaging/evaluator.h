@@ -68,7 +68,6 @@ class Evaluator final : public Protocol {
  private:
   Result<> gather_participants();
   Result<> announce_end();
-  Result<> receive_announcements();
   Result<> wait_for_participants();
   bool has_ended(PeerId participant) const;
 
@@ -79,12 +78,10 @@ class Evaluator final : public Protocol {
   const LocalModel& model_;
   Reporter& reporter_;
 
-  std::uint64_t own_ended_ = 0;            // the number of joint evaluations that this peer has ended
-  std::map<PeerId, std::uint64_t> ended_;  // the same for the other peers, as they have announced it
-  bool all_attend_ = true;                 // no peer has retired
+  bool all_attend_ = true;  // no peer has retired
 
   // The current evaluation.
-  std::map<PeerId, std::uint64_t> participants_;  // the other peers, and their numbers when it began
+  std::map<PeerId, std::uint64_t> participants_;  // the others, and how many they had ended by then
   std::uint32_t view_ = 0;                        // Group::view() when it began
   bool joint_ = false;
   bool is_awaited_ = false;  // this peer has yet to announce its end

@@ -67,6 +67,8 @@ class Position:
         first_step, first_used, first_due = state.get("origin", (step, used, due))
         check_counts(step, used, due, first_step, first_used, first_due)
         repeats = tuple((start, list(positions)) for start, positions in state["repeats"])
+        for start, positions in repeats:
+            check_counts(start, *positions)
         return cls(epoch, step, used, due, (first_step, first_used, first_due), repeats)
 
     def state_dict(self) -> dict[str, Any]:

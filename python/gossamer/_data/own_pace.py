@@ -17,7 +17,7 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset
 
-from .._comm.serialization import encode
+from .._comm.serialization import check_counts, encode
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.peer import logger
@@ -105,6 +105,7 @@ class OwnPaceLoader:
 
         Two ranks would otherwise draw the same batches, and a loader may unpickle its state.
         """
+        check_counts(state["epoch"])  # another member may have sent it, and set_epoch() may put it in a path
         if state["epoch"] != self.number or own:
             self._batches, self._shared, self._has_set_epoch = None, None, False
         self.number, self._served, self._before_step = state["epoch"], None, {}

@@ -158,9 +158,16 @@ class Epochs:
         return state
 
     def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
-        """Loads the job's position and, if the state is this rank's ``own``, that of its loader."""
+        """Loads the job's position and, if the state is this rank's ``own``, that of its loader.
+
+        Raises:
+            MalformedError: The position does not consist of integers. Another member may have sent it.
+        """
         seeds = state.get("seeds", [])
         check_counts(state["epoch"], state["offset"], *seeds)
+        check_counts(state["length"], state["short_length"], state["regular_steps"])
+        if state["first_step"] is not None:  # an epoch that was divided again may begin before step 0
+            check_counts(abs(state["first_step"]))
         self._epoch, self._first_step, self._length = state["epoch"], state["first_step"], state["length"]
         self._division, self._read = state["division"], {}
         self._short_length, self._regular_steps = state["short_length"], state["regular_steps"]
@@ -173,7 +180,9 @@ class Epochs:
         if self._shares.balanced and (saved := state.get("balance")):
             self._counted, reader = Position.load(self._epoch, saved["counted"], saved), saved["reader"]
             if has_same_processes:
-                self._read = dict(saved["read"])
+                read = dict(saved["read"])
+                check_counts(*read, *read.values())
+                self._read = read
         elif self._shares.balanced:
             self._counted = self._counted.moved_to(max(self._counted.step, 0))
         self._own.load_state_dict(reader, own=own and has_same_processes)

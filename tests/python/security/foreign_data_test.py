@@ -1,6 +1,9 @@
 """The receiver decides what another member's data may touch, whatever that member claims."""
 
 import contextlib
+import copy
+import functools
+import operator
 import os
 from pathlib import Path
 
@@ -88,6 +91,64 @@ def test_sender_cannot_pose_as_the_receiver(monkeypatch):
 
     monkeypatch.setattr(TrainingState, "collect", collect_forged)
     assert simulate_restart(run)
+
+
+class Shards:
+    """A stream that could open a file for each epoch."""
+
+    def __init__(self):
+        self.epochs = []
+
+    def set_epoch(self, epoch):
+        self.epochs.append(epoch)
+
+    def __iter__(self):
+        return iter(range(40))
+
+
+class SizedShards(Shards):
+    def __len__(self):
+        return 40
+
+
+@pytest.mark.filterwarnings("ignore:with balance, each peer reads its data at its own pace")
+@pytest.mark.parametrize(
+    ("kind", "field", "value"),
+    [
+        (Shards, "epoch", "../private"),
+        (Shards, "balance.reader.epoch", "../private"),
+        (Shards, "balance.reader.epoch", Path("/private")),
+        (SizedShards, "balance.read", [[2, -1000]]),
+        (SizedShards, "balance.read", [[2, torch.tensor(1000)]]),
+        (SizedShards, "balance.repeats", [[0, ["../private"]]]),
+        (SizedShards, "first_step", 0.5),
+        (SizedShards, "length", torch.ones(2)),
+    ],
+)
+def test_data_position_consists_of_integers(monkeypatch, kind, field, value):
+    def collect_forged(self, with_parameters=True, collect=TrainingState.collect):
+        state = collect(self, with_parameters)
+        if not with_parameters:
+            *parents, key = field.split(".")
+            state["epochs"] = copy.deepcopy(state["epochs"])
+            functools.reduce(operator.getitem, parents, state["epochs"])[key] = value
+        return state
+
+    def run():
+        optimizer = sgd(model := scalar_model())
+        with gossamer.join(model, optimizer, exact_steps=2, balance="auto") as gossip:
+            for _, batches in gossip.epochs(loader, 2, batches_per_step=2):
+                for batch in batches:
+                    optimizer.zero_grad()
+                    for _ in batch:
+                        model(torch.rand(1, 1)).sum().backward()
+                    optimizer.step()
+
+    loader = kind()
+    monkeypatch.setattr(TrainingState, "collect", collect_forged)
+    with raises("the loaded state is corrupt"):
+        simulate_restart(run)
+    assert set(loader.epochs) <= {0, 1}
 
 
 def test_state_of_the_job_does_not_become_a_ranks_through_its_own_checkpoint():

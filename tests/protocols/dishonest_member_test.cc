@@ -214,12 +214,13 @@ class Liar {
  public:
   using Select = std::function<bool(const std::string& lie)>;
 
-  // Lies are named like "StateOffer: transfer.step = 0".
-  Liar(const Scenario& scenario, Select select) : job_(scenario), select_(std::move(select)) {
+  // Lies are named like "StateOffer: transfer.step = 0". A peer refuses one with the error `refusal`.
+  Liar(const Scenario& scenario, Select select, Errc refusal = Errc::corrupt)
+      : job_(scenario), select_(std::move(select)) {
     active = this;
     job_.run_while([this] { return !lied_at_ || job_.now() - *lied_at_ < kObservedTime; });
     active = nullptr;
-    if (lied_at_) ::_exit(std::ranges::count(job_.errors, Errc::corrupt, &Error::code) > 0 ? kRefused : 0);
+    if (lied_at_) ::_exit(std::ranges::count(job_.errors, refusal, &Error::code) > 0 ? kRefused : 0);
     for (const Error& error : job_.errors) ADD_FAILURE() << "the honest job fails: " << error.message;
     EXPECT_TRUE(job_.has_told_story());
   }
@@ -246,7 +247,7 @@ class Liar {
   }
 
   static inline Liar* active = nullptr;
-  std::size_t refusals = 0;  // the lies after which a peer has reported corrupt data
+  std::size_t refusals = 0;  // the lies that a peer has refused
 
  private:
   static constexpr int kRefused = 100;
@@ -334,6 +335,14 @@ TEST(KnownLies, AreRefused) {
     EXPECT_GT(told, 0u) << known;
     EXPECT_EQ(liar.refusals, told) << known;
   }
+}
+
+// Honest peers with different scripts get the same error.
+TEST(KnownLies, CannotRaiseTheLimitOfTheShares) {
+  const auto select = [](const std::string& lie) {
+    return lie == "AgendaEntries: entries[0].shares.nominal = 16";
+  };
+  EXPECT_GT(Liar({"auto", Story::plan_change}, select, Errc::invalid_argument).refusals, 0u);
 }
 
 std::vector<Scenario> all_scenarios() {

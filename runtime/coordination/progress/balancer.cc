@@ -181,7 +181,14 @@ Result<> Balancer::read_agenda() {
   const std::vector<AgendaEntry>& entries = agenda_->entries();
   const bool has_grown = std::exchange(entries_read_, entries.size()) != entries.size();
   if (has_ended_step_ && !has_grown) return {};
-  return adopt(entries_of<ShareChange>(entries));
+  std::vector<ShareChange> agreed = entries_of<ShareChange>(entries);
+  // The nominal count is what limits the shares, and so the batches that a script loads for one step. A
+  // joining script may still set it, so its first step compares the whole list.
+  for (const ShareChange& change : agreed) {
+    if (life_.has_stepped() && change.nominal != nominal_)
+      return nominal_counts_differ(nominal_, change.nominal, "the run");
+  }
+  return adopt(std::move(agreed));
 }
 
 // Every peer of a new job also sends an empty report after its first step, so that its nominal count is

@@ -1,4 +1,4 @@
-"""Fuzzes Python's control messages, and the decoder of collectives and training states.
+"""Fuzzes Python's control messages, and the decoder of collectives, ``receive()`` and training states.
 
 The inputs are the same in every run. With FUZZ_EXAMPLES=N, each test instead tries N random ones.
 """
@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 import gossamer
 from gossamer import _core
+from gossamer._comm import messages
 from gossamer._comm.serialization import Decoder, dumps, encode, loads
 
 fuzz = hypothesis.settings(
@@ -111,7 +112,9 @@ def assert_contained(decode):
 @hypothesis.given(damaged_trees())
 def test_damaged_structure(damaged):
     tree, tensors = damaged
-    assert_contained(lambda: loads(json.dumps(tree).encode() + b"\n" + tensors))
+    message = json.dumps(tree).encode() + b"\n" + tensors
+    assert_contained(lambda: loads(message))
+    assert_contained(lambda: messages.unpack(message, sender=1, form=None))
     assert_contained(lambda: Decoder(lambda name: None).decode(tree, {}))  # a state may omit its tensors
 
 
@@ -119,6 +122,7 @@ def test_damaged_structure(damaged):
 @hypothesis.given(damaged_bytes([dumps(value) for value in VALUES]))
 def test_damaged_bytes(data):
     assert_contained(lambda: loads(data))
+    assert_contained(lambda: messages.unpack(data, sender=1, form=None))
 
 
 @fuzz

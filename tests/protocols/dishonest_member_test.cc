@@ -20,6 +20,7 @@
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/plan/planner.h"
+#include "runtime/worker/averaging/evaluator.h"
 #include "runtime/worker/worker.h"
 #include "tests/protocols/cluster.h"
 #include "tests/protocols/mutations.h"
@@ -37,6 +38,7 @@ enum class Story {
   join,         // the last rank starts late, on a slow link
   comeback,     // rank 0 freezes, is evicted and returns; the settings fix the fragments
   plan_change,  // fixed membership, on a link that becomes faster, with a slow peer
+  stop,         // fixed membership; the script excludes a peer, evaluates and gathers, and is then stopped
 };
 
 struct Scenario {
@@ -44,12 +46,14 @@ struct Scenario {
   Story story = Story::join;
 
   bool is_asynchronous() const { return algorithm == "ad-psgd"; }
-  bool balances() const { return story != Story::join && !is_asynchronous(); }
+  bool balances() const {
+    return (story == Story::comeback || story == Story::plan_change) && !is_asynchronous();
+  }
   std::uint64_t steps() const { return story == Story::plan_change ? 20 : 12; }
 };
 
 void PrintTo(const Scenario& scenario, std::ostream* out) {
-  constexpr const char* kStories[] = {"join", "return", "plan_change"};
+  constexpr const char* kStories[] = {"join", "return", "plan_change", "stop"};
   std::string name = fmt::format("{}_{}", scenario.algorithm, kStories[static_cast<int>(scenario.story)]);
   std::erase(name, '-');
   *out << name;
@@ -79,6 +83,7 @@ sim::SimulationSetup make_setup(const Scenario& scenario) {
       setup.network.changes = {{.at = seconds(7), .bandwidth_factor = 1000}};
       setup.network.stragglers = {{.peer = 1, .factor = 2}};
       break;
+    case Story::stop: yaml += "exact_steps: 2\n"; break;
   }
   const auto run = parse_run_config(
       yaml, "job", {.peers = kPeers, .environment = Environment(), .external_loop = true, .simulated = true});
@@ -181,8 +186,32 @@ class Job final : private sim::Simulation {
       for (std::size_t i = 0; i < kWeights; ++i) script.weights[i] -= float{kLearningRate} * gradient[i];
       GOSSAMER_TRY(worker.step(kLearningRate, /*loss=*/1));
       if (shows_event(worker.session())) had_event_ = true;
+      if (scenario_.story != Story::stop) continue;
+      GOSSAMER_TRY_ASSIGN(const bool stops, after_step_of_framework(peer, worker));
+      if (stops) return save_and_leave(worker);
     }
     GOSSAMER_TRY(worker.finish({.lr = kLearningRate}));
+    return worker.leave();
+  }
+
+  // Returns whether the peers have agreed to stop.
+  static Result<bool> after_step_of_framework(const sim::Peer& peer, Worker& worker) {
+    constexpr std::uint64_t kEvaluatedStep = 3, kStoppedStep = 5;
+    constexpr std::size_t kTooLargeForControlPlane = 20'000;
+    if (worker.steps() == kEvaluatedStep) {
+      GOSSAMER_TRY(worker.session().exclude({kPeers - 1}));
+      GOSSAMER_TRY(worker.evaluator().begin(Attendance::optional));
+      GOSSAMER_TRY(worker.session().group().all_gather(std::string(kTooLargeForControlPlane, 'x')));
+      GOSSAMER_TRY(worker.evaluator().end(/*wait=*/true));
+    }
+    if (worker.steps() == kStoppedStep && peer.id == 1) worker.request_stop();
+    return worker.checkpoints().agree_to_stop();
+  }
+
+  Result<> save_and_leave(Worker& worker) {
+    Writer state;
+    GOSSAMER_TRY(worker.checkpoints().save_algorithm_state(state));
+    had_event_ = true;
     return worker.leave();
   }
 
@@ -348,7 +377,7 @@ TEST(KnownLies, CannotRaiseTheLimitOfTheShares) {
 std::vector<Scenario> all_scenarios() {
   std::vector<Scenario> all;
   for (const char* const algorithm : {"auto", "d-psgd", "ad-psgd", "choco-sgd"})
-    for (const Story story : {Story::join, Story::comeback, Story::plan_change})
+    for (const Story story : {Story::join, Story::comeback, Story::plan_change, Story::stop})
       all.push_back({algorithm, story});
   return all;
 }

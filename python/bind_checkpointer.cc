@@ -1,7 +1,8 @@
-// Binds _core.Checkpointer: saving and resuming. runtime/checkpoint/checkpointer.h lists the errors of
-// each call.
+// Binds _core.Checkpointer: saving and resuming. checkpointer.h and training_loops.h in
+// runtime/checkpoint list the errors of each call.
 #include "python/python_worker.h"
 #include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/training_loops.h"
 
 namespace gossamer {
 namespace {
@@ -23,6 +24,14 @@ template <class T, class... Args>
 auto blocking(Result<T> (Checkpointer::*method)(Args...)) {
   return [method](PythonCheckpointer& self, Args... args) {
     return self.call([&](Checkpointer& checkpoints) { return (checkpoints.*method)(args...); });
+  };
+}
+
+// The same for TrainingLoops.
+template <class T, class... Args>
+auto blocking(Result<T> (TrainingLoops::*method)(Args...)) {
+  return [method](PythonCheckpointer& self, Args... args) {
+    return self.owner.call([&](Worker& worker) { return (worker.loops().*method)(args...); });
   };
 }
 
@@ -99,12 +108,12 @@ void bind_resuming(nb::class_<PythonCheckpointer>& type) {
 
 void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
   type.def(
-      "continues_loop", blocking(&Checkpointer::continues_loop), "completed"_a, "total"_a, "unit"_a,
+      "continues_loop", blocking(&TrainingLoops::continues), "completed"_a, "total"_a, "unit"_a,
       "Whether a loop goes on. It does not if the resumed job had left it early, and had then finished.");
   type.def(
-      "interrupt_loop", [](PythonCheckpointer& self) { self.checkpoints().interrupt_loop(); },
+      "interrupt_loop", [](PythonCheckpointer& self) { self.owner.worker().loops().interrupt(); },
       "Declares that an error has ended the loop, so that the next job continues it.");
-  type.def("end_loop", blocking(&Checkpointer::end_loop), "completed"_a, "total"_a, "unit"_a,
+  type.def("end_loop", blocking(&TrainingLoops::end), "completed"_a, "total"_a, "unit"_a,
            "Saves the checkpoint of a loop that has reached its total.");
 }
 

@@ -8,6 +8,7 @@
 #include "kernels/vector.h"
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/job_checker.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/group/data_plane/config_fields.h"
@@ -343,7 +344,7 @@ Result<> TrainingPeer::train() {
   record_deferred_ = false;  // the final record follows
   GOSSAMER_TRY(wait_pending_buckets());
   if (setup_.throttle) setup_.throttle->end();
-  return worker_->checkpoints().end_loop(steps(), steps(), "steps");
+  return worker_->loops().end(steps(), steps(), "steps");
 }
 
 void TrainingPeer::compute_batches() {

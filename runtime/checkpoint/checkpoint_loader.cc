@@ -32,7 +32,7 @@ Failure missing_checkpoint(const std::string& path) {
   return fail(Errc::not_found, fmt::format("{} has no checkpoint to start from; {}", path, remedy));
 }
 
-CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCycle& life,
+CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, LifeCycle& life,
                                    const RunConnection& connection, LocalModel& model, JobProgress& progress,
                                    Reporter& reporter, RunIdentity& identity, LoopTotals& loops,
                                    CheckpointSaver& saver)
@@ -46,6 +46,8 @@ CheckpointLoader::CheckpointLoader(WorkerEnv env, RunLength length, const LifeCy
       identity_(identity),
       loops_(loops),
       saver_(saver) {}
+
+bool CheckpointLoader::can_load() const { return model_.is_attached() && life_.is_at_start(); }
 
 Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& directory, StartMode mode) {
   const PhaseTracker::Scope phase(reporter_.phases(), RunPhase::loading);
@@ -104,7 +106,7 @@ Result<> CheckpointLoader::load_training_state(const CheckpointSource& from, con
                                                     from.path, step, length_.steps));
   StateSource source = point.exact ? StateSource::exact : StateSource::averaged;
   if (point.own.step == 0 && point.manifest.step > 0) source = StateSource::weights;
-  resumed_unevenly_ = point.uneven;
+  loops_.set_resumed_unevenly(point.uneven);
   if (const auto loaded = model_.state().load(point.state, source); !loaded)
     return fail(from.directory_of(point.manifest.step), loaded.error());
   point.file.release_pages();
@@ -150,7 +152,7 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
     env_.log.info("resuming from step {}{}", progress_.step(), total);
   }
   reporter_.incidents().resumed(progress_.step());
-  resumed_step_ = life_.steps();
+  life_.mark_resumed();
   return {};
 }
 
@@ -219,7 +221,7 @@ Result<> CheckpointLoader::continue_at(std::uint64_t step) {
   if (connection_.is_root())
     env_.log.info("continuing from step {} with the state that the script has loaded", step);
   reporter_.incidents().resumed(step);
-  resumed_step_ = step;
+  life_.mark_resumed();
   loops_.set_checks_total(true);
   return saver_.start_clocks();
 }

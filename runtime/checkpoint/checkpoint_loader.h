@@ -33,10 +33,12 @@ Failure missing_checkpoint(const std::string& path);
 class CheckpointLoader {
  public:
   // `length` is that of this job, if it is known. The references must outlive this object.
-  CheckpointLoader(WorkerEnv env, RunLength length, const LifeCycle& life, const RunConnection& connection,
+  CheckpointLoader(WorkerEnv env, RunLength length, LifeCycle& life, const RunConnection& connection,
                    LocalModel& model, JobProgress& progress, Reporter& reporter, RunIdentity& identity,
                    LoopTotals& loops, CheckpointSaver& saver);
 
+  // Whether there is a state to load into, which has neither taken nor restored a step.
+  bool can_load() const;
   // Chooses the newest usable checkpoint in `directory`, and loads the TrainingState from it. Returns nullopt
   // if there is nothing to resume. Unless `mode` is `reads`, this job becomes the run that saves there.
   // Errors: those of prepare_start() and TrainingState::load(); invalid_argument if the checkpoint is beyond
@@ -56,11 +58,6 @@ class CheckpointLoader {
   // Returns to step 0 after a failed call, so that it can be repeated.
   void reset_step();
 
-  // This peer's own count of steps when it resumed, if it has.
-  std::optional<std::uint64_t> resumed_step() const { return resumed_step_; }
-  // Whether other peers have resumed at other steps.
-  bool resumed_unevenly() const { return resumed_unevenly_; }
-
  private:
   Result<PreparedStart> prepare(const CheckpointSource& from, StartMode mode);
   std::uint64_t step_to_resume_at(const ResumePoint& point) const;
@@ -74,7 +71,7 @@ class CheckpointLoader {
 
   const WorkerEnv env_;
   const RunLength length_;
-  const LifeCycle& life_;
+  LifeCycle& life_;
   const RunConnection& connection_;
   LocalModel& model_;
   JobProgress& progress_;
@@ -82,9 +79,6 @@ class CheckpointLoader {
   RunIdentity& identity_;
   LoopTotals& loops_;
   CheckpointSaver& saver_;
-
-  std::optional<std::uint64_t> resumed_step_;
-  bool resumed_unevenly_ = false;
 };
 
 }  // namespace gossamer

@@ -5,7 +5,6 @@
 #include <algorithm>
 #include <filesystem>
 
-#include "base/file.h"
 #include "runtime/checkpoint/checkpoint_directory.h"
 #include "runtime/checkpoint/checkpoint_loader.h"
 #include "runtime/checkpoint/checkpoint_saver.h"
@@ -13,26 +12,21 @@
 #include "runtime/checkpoint/run_identity.h"
 #include "runtime/coordination/messages.h"
 #include "runtime/coordination/progress/job_progress.h"
-#include "runtime/coordination/progress/loop_totals.h"
-#include "runtime/state/local_model.h"
+#include "runtime/coordination/run_connection.h"
 
 namespace gossamer {
 
 Checkpointer::Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life,
-                           const RunConnection& connection, const LocalModel& model,
-                           const JobProgress& progress, Reporter& reporter, CheckpointDirectory& directory,
-                           RunIdentity& identity, LoopTotals& loops, CheckpointSaver& saver,
+                           const RunConnection& connection, const JobProgress& progress,
+                           CheckpointDirectory& directory, RunIdentity& identity, CheckpointSaver& saver,
                            CheckpointLoader& loader, Recovery& recovery)
     : env_(env),
       overwrite_(overwrite),
       life_(life),
       connection_(connection),
-      model_(model),
       progress_(progress),
-      reporter_(reporter),
       directory_(directory),
       identity_(identity),
-      loops_(loops),
       saver_(saver),
       loader_(loader),
       recovery_(recovery) {}
@@ -116,8 +110,7 @@ Result<> Checkpointer::check_source(const std::string& path, const std::string& 
 }
 
 Result<StateSource> Checkpointer::resume_as(const std::string& directory, StartMode mode) {
-  const bool can_load = model_.is_attached() && life_.is_at_start();
-  if (!can_load && !connection_.group().joining())
+  if (!loader_.can_load() && !connection_.group().joining())
     return fail(Errc::invalid_argument, "resume() must be called once, before the first step");
   StateSource source = StateSource::none;
   const auto load = [&]() -> Result<> {
@@ -161,7 +154,7 @@ Result<StateSource> Checkpointer::continue_in(const std::string& run_or_director
 }
 
 bool Checkpointer::continues_own_run() const {
-  return loader_.resumed_step().has_value() || connection_.group().joining();
+  return life_.resumed_step().has_value() || connection_.group().joining();
 }
 
 Result<bool> Checkpointer::start_from(const std::string& directory) {
@@ -196,59 +189,6 @@ Result<> Checkpointer::compare_start_steps(std::uint64_t step) {
   return {};
 }
 
-Result<bool> Checkpointer::continues_loop(std::uint64_t completed, std::uint64_t total,
-                                          std::string_view unit) {
-  const bool continues = loops_.continues(completed, total, unit, life_.has_stepped());
-  GOSSAMER_TRY(identity_.job().enter_loop(completed, total, unit, continues));
-  return continues;
-}
-
-Result<> Checkpointer::end_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit) {
-  const bool has_ended_here_before = is_after_loop();
-  loops_.end(completed, total, unit, life_.steps(), progress_.step());
-  if (has_ended_here_before || !enabled()) return {};
-  allow_rerun();
-  // This checkpoint does not count as training time, because it would distort the comparison of short runs.
-  const Result<> status = env_.node.agree(reporter_.counters().untimed([this] { return save_loop_end(); }));
-  if (status || !env_.elastic()) return status;
-  // Worker::finish() runs into these errors again, and repairs them by rejoining.
-  const bool is_repairable = status.error().code == Errc::evicted || status.error().code == Errc::diverged;
-  if (!is_repairable) return status;
-  env_.node.forget_failure();
-  return {};
-}
-
-Result<> Checkpointer::save_loop_end() {
-  // Asynchronous peers need each other until the slowest one has finished.
-  if (env_.config.synchronization.mode == Synchronization::async) return {};
-  bool saves = saver_.has_unsaved_steps();
-  if (saves && !env_.elastic()) {
-    GOSSAMER_TRY_ASSIGN(saves, loops_end_together());
-  }
-  if (saves) GOSSAMER_TRY(saver_.save_automatic());
-  GOSSAMER_TRY(wait());
-  return {};
-}
-
-Result<bool> Checkpointer::loops_end_together() {
-  bool together = false;
-  if (env_.node.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(together, connection_.safepoints().all_loops_end_at(life_.steps()));
-  }
-  wire::WorkerMessage own;
-  own.set_loops_end_together(together);
-  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
-  return leader.loops_end_together();
-}
-
-// Lets a later job of this script use the output directory, even though that will have finished results.
-void Checkpointer::allow_rerun() const {
-  if (env_.config.external_loop && !reporter_.directory().empty() && connection_.is_aggregator())
-    mark_continuable(reporter_.directory(), directory_.path());
-}
-
-void Checkpointer::interrupt_loop() { loops_.interrupt(); }
-
 Result<bool> Checkpointer::agree_to_stop() {
   return saver_.coordinator().agree_to_stop(life_.stop_requested());
 }
@@ -267,44 +207,6 @@ bool Checkpointer::stopping() const { return saver_.coordinator().stopping(); }
 
 bool Checkpointer::saved_for_exit() const { return saver_.saved_for_exit(); }
 
-Result<> Checkpointer::begin_finish() {
-  if (loops_.in_loop() && enabled()) allow_rerun();
-  const std::optional<std::uint64_t> resumed = loader_.resumed_step();
-  const bool has_skipped_loops = resumed && loops_.ended_at(*resumed) && !loops_.in_loop();
-  if (has_skipped_loops && !life_.has_stepped()) {
-    GOSSAMER_TRY(loops_.check_total());
-    if (connection_.is_root() && !loader_.resumed_unevenly())
-      env_.log.warn(
-          "the run was already complete at step {}{}, so this job has trained nothing; raise the total "
-          "to extend it",
-          progress_.step(), loops_.describe_early_ends());
-  }
-  return saver_.coordinator().finish();
-}
-
-void Checkpointer::save_end_of_run() {
-  const bool last_step_was_in_loop = loops_.in_loop() || is_after_loop();
-  if (!last_step_was_in_loop || !enabled()) return;
-  allow_rerun();  // the aggregator may have changed since the loop ended
-  if (saver_.has_unsaved_steps()) saver_.save_last_step_alone();
-
-  const std::string record = loops_.early_end_record(run_id());
-  if (record.empty() || life_.steps() == 0) return;
-  const std::string path = checkpoint_path(directory_.path(), progress_.step(), kEarlyEndFile);
-  if (const auto written = write_file_atomically(path, std::string_view(record)); !written)
-    env_.log.warn("a restart would continue the loop that the script has left: {}", written.error().message);
-}
-
-void Checkpointer::record_finished() {
-  saver_.coordinator().record_exit({.run_finished = true});
-  // The previous job may have failed between its last checkpoint and the final model. This one has then taken
-  // no step, and so has not marked the run itself.
-  if (loader_.resumed_step() && is_after_loop()) identity_.inherit_run_marker();
-  identity_.mark_finished(reporter_.directory());
-}
-
-bool Checkpointer::is_after_loop() const { return loops_.ended_at(life_.steps()); }
-
-bool Checkpointer::is_at_resumed_step() const { return loader_.resumed_step() == life_.steps(); }
+bool Checkpointer::is_at_resumed_step() const { return life_.is_at_resumed_step(); }
 
 }  // namespace gossamer

@@ -1,6 +1,6 @@
 // A Checkpointer lets a training loop be stopped and launched again. It selects the directory for
-// checkpoints, restores the state at startup, and decides whether the loop has work left. Each process
-// obtains its own from Worker::checkpoints().
+// checkpoints, and restores the state at startup. Each process obtains its own from Worker::checkpoints().
+// TrainingLoops (training_loops.h) then decides whether the loop has work left.
 //
 // Typical use after Worker::start(), without error handling:
 //
@@ -9,10 +9,10 @@
 //   checkpoints.resume(directory);  // also restores the step count
 //   for (;;) {
 //     if (!*worker.between_steps()) return worker.leave();  // saves if due; false if stopped on request
-//     if (!*checkpoints.continues_loop(worker.progress().step(), total, "steps")) break;
+//     if (!*worker.loops().continues(worker.progress().step(), total, "steps")) break;
 //     ...  // one training step; see worker.h
 //   }
-//   checkpoints.end_loop(worker.progress().step(), total, "steps");
+//   worker.loops().end(worker.progress().step(), total, "steps");
 //   worker.finish(options);
 //   worker.leave();
 //
@@ -45,7 +45,6 @@
 #include <cstdint>
 #include <functional>
 #include <string>
-#include <string_view>
 
 #include "runtime/checkpoint/committer.h"
 #include "runtime/checkpoint/start_plan.h"
@@ -59,10 +58,7 @@ class CheckpointLoader;
 class CheckpointSaver;
 class JobProgress;
 class LifeCycle;
-class LocalModel;
-class LoopTotals;
 class Recovery;
-class Reporter;
 class RunConnection;
 class RunIdentity;
 
@@ -71,8 +67,7 @@ class Checkpointer {
   // `overwrite` means that the user has asked to replace a finished run; see continue_in(). The references
   // must outlive this object.
   Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life, const RunConnection& connection,
-               const LocalModel& model, const JobProgress& progress, Reporter& reporter,
-               CheckpointDirectory& directory, RunIdentity& identity, LoopTotals& loops,
+               const JobProgress& progress, CheckpointDirectory& directory, RunIdentity& identity,
                CheckpointSaver& saver, CheckpointLoader& loader, Recovery& recovery);
 
   // Choosing where to save.
@@ -154,31 +149,9 @@ class Checkpointer {
   // nothing. As with start_from(), call it after resume(); it returns false in the same cases. Errors:
   // invalid_argument if the processes pass different steps.
   Result<bool> start_at(std::uint64_t step);
-
-  // Training loops. A program may have several. `completed` is the progress so far, including that of earlier
-  // jobs, and `total` is the value at which the loop ends. `unit` names what both count, such as "steps" or
-  // "epochs", and must be a single word.
-  //
-  // A loop is "left early" if the program leaves it before its total, as with early stopping, and goes on to
-  // Worker::finish(). This does not apply to a total of INT64_MAX or more, which means no limit.
-
-  // Call before each iteration. Returns true if the iteration should run, and records that a loop is in
-  // progress. Returns false if completed >= total. Not collective.
-  //
-  // Until this process takes a step, it also returns false if the job that it continues had left a loop early
-  // that had the same unit and at least this total. Launching a finished program again therefore does not
-  // undo early stopping, unless the total is raised.
-  //
-  // Errors: those of JobChecker, if the loop differs from that of the members or of the checkpoint.
-  Result<bool> continues_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
-  // Collective. Call when continues_loop() has returned false. Records the end of the loop. If enabled(),
-  // saves any unsaved steps and waits for the commit. A disk error does not fail this call; see wait().
-  // Saving is left to Worker::finish() if the algorithm is asynchronous, or if the membership is fixed and
-  // the peers' loops end at different steps.
-  Result<> end_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit);
-  // Call before Worker::finish() if an error has ended the loop. None of this job's loops so far then counts
-  // as left early, so the next job continues them.
-  void interrupt_loop();
+  // Returns true if this process has resumed, from a checkpoint or with a nonzero start_at(), and is still at
+  // that step.
+  bool is_at_resumed_step() const;
 
   // For programs and frameworks that have their own checkpoint format.
 
@@ -212,44 +185,19 @@ class Checkpointer {
   // Call it after Worker::leave() or Worker::abort().
   bool saved_for_exit() const;
 
-  // The end of the run. Worker makes these calls; a training loop does not need to.
-
-  // Called by Worker::finish() before the last model exchanges. Tells the other peers to save without this
-  // one from now on. Errors: invalid_argument if this job has resumed and taken no step, and the last
-  // end_loop() had completed > total, as when the user has lowered the total.
-  Result<> begin_finish();
-  // Called by Worker::finish() after the last model exchanges. Saves any unsaved steps without the other
-  // peers, and records on disk which loops were left early. Does nothing unless enabled() and the last step
-  // belonged to a loop. Failures are only logged.
-  void save_end_of_run();
-  // Called by Worker::leave() after Worker::finish(). Records in the claimed directory that the run has
-  // finished, which allows a job with `overwrite` to remove its checkpoints.
-  void record_finished();
-  // Returns true if end_loop() has been called at the current step.
-  bool is_after_loop() const;
-  // Returns true if this process has resumed, from a checkpoint or with a nonzero start_at(), and is still at
-  // that step.
-  bool is_at_resumed_step() const;
-
  private:
   Result<bool> start_or_join(const std::function<Result<>()>& start);
   Result<StateSource> resume_as(const std::string& directory, StartMode mode);
   bool continues_own_run() const;
   Result<> compare_start_steps(std::uint64_t step);
-  void allow_rerun() const;
-  Result<bool> loops_end_together();
-  Result<> save_loop_end();
 
   const WorkerEnv env_;
   const bool overwrite_;
   const LifeCycle& life_;
   const RunConnection& connection_;
-  const LocalModel& model_;
   const JobProgress& progress_;
-  Reporter& reporter_;
   CheckpointDirectory& directory_;
   RunIdentity& identity_;
-  LoopTotals& loops_;
   CheckpointSaver& saver_;
   CheckpointLoader& loader_;
   Recovery& recovery_;

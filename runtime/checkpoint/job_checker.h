@@ -66,7 +66,7 @@ class JobChecker {
 
   // For the Worker and its parts.
 
-  // Call with the arguments of Checkpointer::continues_loop(), and with its result.
+  // Call with the arguments of TrainingLoops::continues(), and with its result.
   Result<> enter_loop(std::uint64_t completed, std::uint64_t total, std::string_view unit, bool iterates);
   // Announces or compares whatever is new, without blocking. Call it in every step.
   Result<> poll();

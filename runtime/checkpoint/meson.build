@@ -15,6 +15,7 @@ checkpoint_sources = files(
   'run_identity.cc',
   'start_plan.cc',
   'storage_check.cc',
+  'training_loops.cc',
   'rejoin/loop_follower.cc',
   'rejoin/recovery.cc',
 )

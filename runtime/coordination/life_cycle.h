@@ -46,6 +46,10 @@ class LifeCycle {
   void count_step() { ++steps_; }
   // For LocalModel::restore_step(), which also informs the training loop.
   void set_steps(std::uint64_t steps) { steps_ = steps; }
+  // That count when this process resumed, from a checkpoint or with a nonzero start_at(), if it has.
+  std::optional<std::uint64_t> resumed_step() const { return resumed_step_; }
+  bool is_at_resumed_step() const { return resumed_step_ == steps_; }
+  void mark_resumed() { resumed_step_ = steps_; }
 
   // The learning rate of the last step, if this process has taken one.
   std::optional<double> last_lr() const { return last_lr_; }
@@ -70,6 +74,7 @@ class LifeCycle {
  private:
   PeerStage stage_ = PeerStage::ready;
   std::uint64_t steps_ = 0;
+  std::optional<std::uint64_t> resumed_step_;
   std::optional<double> last_lr_;
   Time step_started_;
   std::atomic<bool> stop_requested_ = false;

@@ -9,6 +9,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/library/exception.h"
 #include "runtime/library/gradient_reducer.h"
@@ -336,8 +337,8 @@ bool Peer::next_step(std::uint64_t total_steps) {
     impl_->leave();
     throw Exception(ErrorCode::interrupted, fmt::format("stopped on request after step {}", steps()), true);
   }
-  if (!impl_->call([&] { return worker.checkpoints().continues_loop(steps(), total_steps, "steps"); })) {
-    impl_->call([&] { return worker.checkpoints().end_loop(steps(), total_steps, "steps"); });
+  if (!impl_->call([&] { return worker.loops().continues(steps(), total_steps, "steps"); })) {
+    impl_->call([&] { return worker.loops().end(steps(), total_steps, "steps"); });
     return false;
   }
   if (!impl_->call([&] { return worker.follower().confirm_iteration(); })) return false;

@@ -90,6 +90,14 @@ Result<> MetricsRecorder::record_sliced(double lr) {
   return {};
 }
 
+Result<> MetricsRecorder::send_last_record() {
+  if (!defers_records_ || !life_.has_stepped()) return {};
+  if (reporter_.records().last_row() < progress_.step()) GOSSAMER_TRY(record(life_.last_lr().value_or(0)));
+  GOSSAMER_TRY(report_all_sketches());
+  reporter_.records().send_row();
+  return {};
+}
+
 Result<> MetricsRecorder::count_node_traffic() {
   if (!model_.is_sliced()) return {};
   std::vector<double> no_sketch;

@@ -34,6 +34,9 @@ class MetricsRecorder {
 
   // Collective. Creates the record of the last step, whose learning rate was `lr`.
   Result<> record(double lr);
+  // Collective. Call before a stop, because the values that a script has logged since its last record are not
+  // part of the checkpoint.
+  Result<> send_last_record();
   // Collective. Gives the reporter the current traffic of the node's other processes, as record() does.
   Result<> count_node_traffic();
   // Collective. The same for the final average, which counts for the job's account, but not as training.

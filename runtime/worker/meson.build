@@ -2,6 +2,7 @@
 worker_sources = files(
   'gpu_claim.cc',
   'worker.cc',
+  'worker_finish.cc',
   'averaging/combine_models.cc',
   'averaging/evaluator.cc',
   'averaging/finalizer.cc',
@@ -9,6 +10,8 @@ worker_sources = files(
   'averaging/pruned_weights.cc',
   'jobs/host_discovery.cc',
   'jobs/script.cc',
+  'leaving/departure.cc',
+  'leaving/emergency_exit.cc',
   'update/combined_batch.cc',
   'update/update_rule.cc',
   'update/vector_update.cc',

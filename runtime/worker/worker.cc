@@ -16,6 +16,7 @@
 #include "runtime/checkpoint/rejoin/loop_follower.h"
 #include "runtime/checkpoint/rejoin/recovery.h"
 #include "runtime/checkpoint/run_identity.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/presets.h"
@@ -25,6 +26,7 @@
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/coordination/progress/loop_totals.h"
+#include "runtime/coordination/progress/progress_table.h"
 #include "runtime/coordination/statistics/sample_exchange.h"
 #include "runtime/group/data_plane/update_guard.h"
 #include "runtime/launcher/restart_policy.h"
@@ -38,6 +40,8 @@
 #include "runtime/worker/averaging/evaluator.h"
 #include "runtime/worker/averaging/finalizer.h"
 #include "runtime/worker/gpu_claim.h"
+#include "runtime/worker/leaving/departure.h"
+#include "runtime/worker/leaving/emergency_exit.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -122,13 +126,13 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
 
   directory_ = std::make_unique<CheckpointDirectory>(config, *connection_, *reporter_);
   identity_ = std::make_unique<RunIdentity>(env_, *life_, *connection_, *directory_);
-  loops_ = std::make_unique<LoopTotals>();
+  totals_ = std::make_unique<LoopTotals>();
   const CheckpointSaver::Options saving{.full_layout = full_layout_,
                                         .synchronous = options_.synchronous_checkpoints};
   saver_ = std::make_unique<CheckpointSaver>(env_, saving, *life_, *connection_, *model_, *progress_,
                                              *reporter_, *metrics_, *directory_, *identity_);
   loader_ = std::make_unique<CheckpointLoader>(env_, options_.reporter.length, *life_, *connection_, *model_,
-                                               *progress_, *reporter_, *identity_, *loops_, *saver_);
+                                               *progress_, *reporter_, *identity_, *totals_, *saver_);
 
   follower_ = std::make_unique<LoopFollower>(env_, *life_, *connection_, *model_, *progress_);
   const Recovery::Options rejoining{.starts_with_dry_run = options_.starts_with_dry_run,
@@ -137,15 +141,18 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
                                     .start = [this] { return start(model_->state()); }};
   recovery_ = std::make_unique<Recovery>(env_, rejoining, *life_, *connection_, *model_, *progress_,
                                          *reporter_, *identity_, *saver_, *loader_, *follower_);
-  checkpoints_ = std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *connection_, *model_,
-                                                *progress_, *reporter_, *directory_, *identity_, *loops_,
-                                                *saver_, *loader_, *recovery_);
+  checkpoints_ = std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *connection_, *progress_,
+                                                *directory_, *identity_, *saver_, *loader_, *recovery_);
+  loops_ = std::make_unique<TrainingLoops>(env_, *life_, *connection_, *progress_, *reporter_, *directory_,
+                                           *identity_, *totals_, *saver_);
 
-  const Finalizer::Options finishing{.caller_rejoins = options_.caller_rejoins,
-                                     .prints_results = options_.reporter.output == ProgressOutput::exclusive};
-  finalizer_ = std::make_unique<Finalizer>(env_, finishing, *life_, *connection_, *model_, *progress_,
-                                           *reporter_, *metrics_, *identity_, *saver_, *follower_, *recovery_,
-                                           *checkpoints_, *job_stop_);
+  departure_ = std::make_unique<Departure>(env_, *life_, *connection_, *model_, *reporter_, *metrics_,
+                                           *directory_, *saver_, *job_stop_);
+  emergency_exit_ = std::make_unique<EmergencyExit>(env_, *life_, *connection_, *reporter_, *directory_,
+                                                    *identity_, *saver_, *loops_, *departure_);
+  const bool prints_results = options_.reporter.output == ProgressOutput::exclusive;
+  finalizer_ = std::make_unique<Finalizer>(env_, prints_results, *life_, *connection_, *model_, *reporter_,
+                                           *metrics_, *departure_);
   evaluator_ = std::make_unique<Evaluator>(env_, options_.evaluation_observer, *life_, *connection_, *model_,
                                            *reporter_);
 }
@@ -334,7 +341,7 @@ std::string_view Worker::loop_requirement() const {
   if (env_.elastic()) return "membership.mode: elastic";
   if (checkpoints_->requested()) return "checkpoint.every";
   // A framework handles stop requests through Checkpointer::agree_to_stop().
-  const bool can_stop = saver_->coordinator().stops_only() || finalizer_->keeps_weights_on_stop();
+  const bool can_stop = saver_->coordinator().stops_only() || emergency_exit_->keeps_weights_on_stop();
   if (life_->stop_requested() && !can_stop) return "request_stop()";
   return "";
 }
@@ -369,7 +376,7 @@ Result<bool> Worker::between_steps() {
     GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
   } else {
     bool stops = false;
-    if (!is_fixed_node || !finalizer_->keeps_weights_on_stop()) {
+    if (!is_fixed_node || !emergency_exit_->keeps_weights_on_stop()) {
       stops = connection_->acts_on_stop();
     } else if (!is_repeated) {
       GOSSAMER_TRY_ASSIGN(stops, confirm_step_in_node());
@@ -481,7 +488,7 @@ Result<Worker::Confirmation> Worker::exchange_and_confirm(const Step& step) {
   if (status) status = exchange(step.lr, step.compute_time);
   GOSSAMER_TRY(env_.node.agree(std::move(status)));
 
-  const bool saves = saver_->saves_between_steps() || finalizer_->keeps_weights_on_stop();
+  const bool saves = saver_->saves_between_steps() || emergency_exit_->keeps_weights_on_stop();
   if (env_.elastic() || !saves) return Confirmation();
   GOSSAMER_TRY_ASSIGN(const bool stop_requested, confirm_step_in_node());
   return Confirmation{.is_given = true, .stop_requested = stop_requested};
@@ -669,27 +676,11 @@ Result<> Worker::save_checkpoint(const std::string& path, std::uint32_t keep) {
 void Worker::request_stop() { life_->request_stop(env_.clock.now()); }
 
 void Worker::keep_weights_on_stop(WeightsOnStop weights) {
-  finalizer_->keep_weights_on_stop(std::move(weights));
+  emergency_exit_->keep_weights_on_stop(std::move(weights));
 }
 
 bool Worker::stops_alone() const { return saver_->attached() && saver_->coordinator().stops_alone(); }
 
-bool Worker::is_out_of_step() const { return finalizer_->is_out_of_step(); }
-
-Result<FinalModel> Worker::finish(const FinishOptions& options) {
-  Result<FinalModel> model = finalizer_->finish(options);
-  if (!model) return Failure(saver_->with_way_back(model.error()));
-  return model;
-}
-
-Result<> Worker::leave() {
-  const Result<> status = finalizer_->leave();
-  reporter_->status().end_display();
-  return status;
-}
-
-Error Worker::abort(const Error& error) { return finalizer_->abort(error); }
-
-void Worker::wait_for_node_checkpoint() { finalizer_->wait_for_node_checkpoint(); }
+bool Worker::is_out_of_step() const { return emergency_exit_->is_out_of_step(); }
 
 }  // namespace gossamer

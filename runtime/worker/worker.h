@@ -71,6 +71,8 @@ class Checkpointer;
 class CheckpointLoader;
 class CheckpointSaver;
 class EvaluationObserver;
+class Departure;
+class EmergencyExit;
 class Evaluator;
 class Finalizer;
 class GpuClaim;
@@ -87,6 +89,7 @@ class NormExchange;
 class Recovery;
 class RunConnection;
 class RunIdentity;
+class TrainingLoops;
 
 struct WorkerOptions {
   using Join = std::function<Result<std::unique_ptr<ExchangeSession>>(SessionOptions, Layout)>;
@@ -177,6 +180,8 @@ class Worker {
   // A table of the run's current choices and their reasons. REQUIRES: joined().
   std::string describe_plan() const;
   Checkpointer& checkpoints() const { return *checkpoints_; }
+  // Returns the object that decides whether a loop has work left, and saves at its end.
+  TrainingLoops& loops() const { return *loops_; }
   // Returns the object that excludes the caller's evaluations from the reported training time and traffic.
   Evaluator& evaluator() const { return *evaluator_; }
   // Returns the object that ends the loop of a joining peer together with those of the members.
@@ -405,7 +410,7 @@ class Worker {
          const Clock& clock, Log& log);
   ReporterSetup reporter_setup();
 
-  // The session calls these periodically while it blocks.
+  // The session calls this periodically while it blocks.
   bool stop_interrupts_wait() const;
 
   // The stages of join() and start().
@@ -430,6 +435,13 @@ class Worker {
   Result<> end_plain_step(bool stop_requested);
   Result<> poll();
 
+  // The phases of finish() and leave(), in worker_finish.cc.
+  Result<FinalModel> run_final_phases(const FinishOptions& options);
+  Result<FinalModel> reach_final_model(const FinishOptions& options);
+  Result<> end_training(double lr);
+  Result<> serve_last_rounds(const FinishOptions& options);
+  Result<> leave_finished();
+
   WorkerOptions options_;
   const WorkerEnv env_;
   const Layout full_layout_;  // of the whole model, even if this process exchanges only a slice
@@ -445,12 +457,15 @@ class Worker {
   std::unique_ptr<MetricsRecorder> metrics_;
   std::unique_ptr<CheckpointDirectory> directory_;
   std::unique_ptr<RunIdentity> identity_;
-  std::unique_ptr<LoopTotals> loops_;
+  std::unique_ptr<LoopTotals> totals_;
   std::unique_ptr<CheckpointSaver> saver_;
   std::unique_ptr<CheckpointLoader> loader_;
   std::unique_ptr<LoopFollower> follower_;
   std::unique_ptr<Recovery> recovery_;
   std::unique_ptr<Checkpointer> checkpoints_;
+  std::unique_ptr<TrainingLoops> loops_;
+  std::unique_ptr<Departure> departure_;
+  std::unique_ptr<EmergencyExit> emergency_exit_;
   std::unique_ptr<Finalizer> finalizer_;
   std::unique_ptr<Evaluator> evaluator_;
 

@@ -17,6 +17,7 @@
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/job_checker.h"
 #include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/plan/planner.h"
@@ -174,8 +175,8 @@ class Job final : private sim::Simulation {
     worker.progress().set_total(scenario_.steps());
     for (;;) {
       GOSSAMER_TRY(worker.between_steps());
-      GOSSAMER_TRY_ASSIGN(const bool iterates, worker.checkpoints().continues_loop(
-                                                   worker.progress().step(), scenario_.steps(), "steps"));
+      GOSSAMER_TRY_ASSIGN(const bool iterates,
+                          worker.loops().continues(worker.progress().step(), scenario_.steps(), "steps"));
       if (!iterates) break;
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;

@@ -8,6 +8,7 @@
 
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/worker/worker.h"
 #include "tests/base/temp_dir.h"
@@ -240,7 +241,7 @@ class Job final : private sim::Simulation {
         record.final_checkpoint = checkpoints.wait().value_or(CheckpointStatus()).step;
       if (!proceeds) return {};
       if (!is_stopping_) record.longest_hold = std::max(record.longest_hold, queue_.now() - arrived);
-      GOSSAMER_TRY_ASSIGN(const bool iterates, checkpoints.continues_loop(step, total, "steps"));
+      GOSSAMER_TRY_ASSIGN(const bool iterates, worker.loops().continues(step, total, "steps"));
       if (!iterates) break;
       GOSSAMER_TRY_ASSIGN(const bool members_continue, worker.follower().confirm_iteration());
       if (!members_continue) break;
@@ -263,7 +264,7 @@ class Job final : private sim::Simulation {
       points_until_own_evaluation[peer.id] = points;
       compute(peer, queue_.now() + kEvaluation);
     }
-    GOSSAMER_TRY(checkpoints.end_loop(total, total, "steps"));
+    GOSSAMER_TRY(worker.loops().end(total, total, "steps"));
     return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
   }
 

@@ -32,6 +32,9 @@ class LoopTotals {
   // Sets whether this peer's own loops must reach the resumed step. They need not if that may be the step of
   // a peer with more data.
   void set_checks_total(bool checks) { checks_total_ = checks; }
+  // Whether other peers have resumed at other steps.
+  bool resumed_unevenly() const { return resumed_unevenly_; }
+  void set_resumed_unevenly(bool unevenly) { resumed_unevenly_ = unevenly; }
 
   // Whether a loop that has `completed` of its `total` runs another iteration. A total of INT64_MAX or more
   // means that there is none. Once this process `has_stepped`, the resumed job's early ends no longer apply.
@@ -62,6 +65,7 @@ class LoopTotals {
   bool in_loop_ = false;
   std::optional<std::uint64_t> end_step_;
   bool checks_total_ = false;
+  bool resumed_unevenly_ = false;
   Result<> total_check_;  // of the latest end()
 };
 

@@ -1,0 +1,130 @@
+// The methods of Worker that end its part in a run.
+#include <fmt/format.h>
+
+#include "runtime/checkpoint/checkpoint_saver.h"
+#include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/rejoin/loop_follower.h"
+#include "runtime/checkpoint/rejoin/recovery.h"
+#include "runtime/checkpoint/run_identity.h"
+#include "runtime/checkpoint/training_loops.h"
+#include "runtime/coordination/node_planning.h"
+#include "runtime/coordination/progress/job_progress.h"
+#include "runtime/coordination/run_connection.h"
+#include "runtime/coordination/statistics/sample_exchange.h"
+#include "runtime/launcher/restart_policy.h"
+#include "runtime/state/local_model.h"
+#include "runtime/state/metrics_recorder.h"
+#include "runtime/worker/averaging/finalizer.h"
+#include "runtime/worker/leaving/departure.h"
+#include "runtime/worker/leaving/emergency_exit.h"
+#include "runtime/worker/worker.h"
+
+namespace gossamer {
+
+Result<FinalModel> Worker::finish(const FinishOptions& options) {
+  Result<FinalModel> model = run_final_phases(options);
+  if (!model) return Failure(saver_->with_way_back(model.error()));
+  return model;
+}
+
+Result<FinalModel> Worker::run_final_phases(const FinishOptions& options) {
+  progress_->end_iteration();
+  connection_->withdraw_state_offer();  // the state is sent at a step boundary, and none follows
+  GOSSAMER_TRY(identity_->check_job());
+  GOSSAMER_TRY(recovery_->end_dry_run());
+  GOSSAMER_TRY(finalizer_->begin());
+
+  Result<FinalModel> model = env_.node.agree(reach_final_model(options));
+  while (!model && !options_.caller_rejoins && can_rejoin(model.error())) {
+    GOSSAMER_TRY(rejoin(model.error()));
+    model = env_.node.agree(reach_final_model(options));
+  }
+  if (!model) return model;
+  if (options.combines && options.combine_buffers) GOSSAMER_TRY(options.combine_buffers(model->source));
+  loops_->save_end_of_run();
+  if (!options.combines) return model;
+
+  const bool may_be_rerun = env_.config.external_loop && checkpoints_->enabled();
+  std::string origin;
+  if (may_be_rerun) origin = fmt::format("{} {}\n", identity_->run_id(), progress_->step());
+  GOSSAMER_TRY(finalizer_->publish(options, *model, origin));
+  return model;
+}
+
+// The part of finish() that a peer repeats after rejoining.
+Result<FinalModel> Worker::reach_final_model(const FinishOptions& options) {
+  GOSSAMER_TRY(serve_last_rounds(options));
+  if (!options.combines) return FinalModel();
+  return finalizer_->compute(options);
+}
+
+// Tells every protocol that this peer has taken its last step, so that no other peer waits for a further one.
+Result<> Worker::end_training(double lr) {
+  GOSSAMER_TRY(follower_->finish());
+  GOSSAMER_TRY(identity_->job().finish());
+  if (env_.node.elastic) GOSSAMER_TRY(connection_->poll());
+  SampleExchange& samples = connection_->samples();
+  GOSSAMER_TRY(samples.norms().finish());
+  GOSSAMER_TRY(progress_->finish());
+  GOSSAMER_TRY(loops_->begin_finish());
+  if (UpdateStatistics* const statistics = model_->state().update_statistics())
+    GOSSAMER_TRY(samples.finish(*statistics, life_->steps()));
+  // A script's last record describes its last step, and not the rounds that slower peers may still need. It
+  // has that step's learning rate, because a scheduler may already have changed `lr`.
+  if (metrics_->defers_records()) GOSSAMER_TRY(metrics_->record(life_->last_lr().value_or(lr)));
+  GOSSAMER_TRY(metrics_->report_all_sketches());
+  reporter_->stop_clock();
+  return {};
+}
+
+// Serves the gossip rounds that slower peers still need.
+Result<> Worker::serve_last_rounds(const FinishOptions& options) {
+  GOSSAMER_TRY(model_->load_pending_state());
+  // The session checks the weights below. If the other state is bad, check them now, because bad weights
+  // would be the cause, and make the better error message.
+  if (!model_->check_state()) return model_->check_weights_and_state();
+  GOSSAMER_TRY(end_training(options.lr));
+
+  ExchangeSession& session = connection_->session();
+  if (options.combines) finalizer_->note_pruned_weights();
+  GOSSAMER_TRY(share_last_fragments(env_.node, session));
+  bool others_stopped = false;
+  GOSSAMER_TRY(session.finish(model_->slice(), options.lr, &others_stopped));
+  if (others_stopped) {
+    GOSSAMER_TRY(departure_->leave_with_stopped_peers());
+    return fail(Errc::interrupted, "asked to stop");
+  }
+  reporter_->totals().stop_counters();
+  // The callbacks have collectives of their own, so first find out whether another process has failed.
+  GOSSAMER_TRY(env_.node.agree(Result<>()));
+  GOSSAMER_TRY(model_->gather());
+  life_->mark_finished();
+
+  if (options.after_rounds) GOSSAMER_TRY(options.after_rounds());
+  if (metrics_->defers_records())
+    GOSSAMER_TRY(metrics_->count_node_traffic());
+  else
+    GOSSAMER_TRY(metrics_->record(options.lr));
+  GOSSAMER_TRY(checkpoints_->wait());
+  return {};
+}
+
+Result<> Worker::leave() {
+  const Result<> status = life_->finished() ? leave_finished() : departure_->leave_stopped();
+  if (status) life_->mark_left();
+  reporter_->status().end_display();
+  return status;
+}
+
+Result<> Worker::leave_finished() {
+  GOSSAMER_TRY(finalizer_->leave());
+  loops_->record_finished();
+  if (life_->stop_requested()) report_to_launcher(PeerState::completed);
+  return {};
+}
+
+Error Worker::abort(const Error& error) { return emergency_exit_->abort(error); }
+
+void Worker::wait_for_node_checkpoint() { departure_->wait_for_node_checkpoint(); }
+
+}  // namespace gossamer

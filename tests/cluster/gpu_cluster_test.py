@@ -25,6 +25,7 @@ def stuck():
 if sys.orig_argv[2:] == ["nccl"]:
     print(os.environ, pathlib.Path(os.environ["GOSSAMER_KEY_FILE"]).read_text())
     print(*[os.environ["HF_TOKEN"], os.environ["ftp_proxy"]] * 500)  # wherever a long line may be cut
+    print(os.environ["DEPLOY_KEY"])
     os._exit(3 * int(os.environ["SLURM_PROCID"]))
 if sys.orig_argv[2:] == ["ddp"]:
     stuck()
@@ -42,6 +43,7 @@ def start_with_faults(directory, *flags):
         "PYTHONPATH": f"{directory}:{os.environ['PYTHONPATH']}",
         "GOSSAMER_KEY_FILE": directory / "key",
         "HF_TOKEN": "hush-token",
+        "DEPLOY_KEY": "hush, first line\nhush, second line",
         "ftp_proxy": "http://me:hush@proxy",
     }
     allocation = "salloc", "--nodes=2", "--ntasks-per-node=1", "--cpus-per-task=4"

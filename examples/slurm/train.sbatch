@@ -38,7 +38,7 @@ fi
 
 case $status in
   130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
-  5 | 6 | 137 | 143)                              # a peer or node failed
+  5 | 6 | 134 | 135 | 137 | 139 | 143)            # a peer or node failed, or a signal killed a task
     if [ "${SLURM_RESTART_COUNT:-0}" -lt 20 ]; then scontrol requeue "$SLURM_JOB_ID"; fi ;;
 esac
 exit "$status"

@@ -26,11 +26,12 @@ def test_guide_shows_the_recipe():
     [
         ("exit 1", "-", "FAILED", 1),
         ("kill -KILL $$", "-", "PENDING", None),
+        ("ulimit -c 0; kill -ABRT $$", "exit 5", "PENDING", None),
         ("exit 130", "-", "PENDING", None),
         ("exit 1", "exit 5", "PENDING", None),
         ("exit 2", "exit 143", "FAILED", 2),
     ],
-    ids=["error at the start", "killed", "stopped", "lost peer", "interrupted join"],
+    ids=["error at the start", "killed", "aborted", "stopped", "lost peer", "interrupted join"],
 )
 def test_batch_script_ends_other_tasks(tmp_path, failure, reaction_to_sigterm, state, exit_code):
     """Slurm's SIGTERM must not decide whether the job is requeued."""

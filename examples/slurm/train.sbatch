@@ -26,8 +26,9 @@ export SLURM_KILL_BAD_EXIT=${SLURM_KILL_BAD_EXIT:-1}
 messages=$(mktemp) || exit
 trap 'rm -f "$messages"' EXIT
 
-# The topology assumes that ranks follow the order of the node list.
-{ srun --distribution=block "$@" 2>&1 >&3 | tee "$messages" >&2; } 3>&1
+# The topology assumes that ranks follow the order of the node list. After scancel or a preemption, tee must
+# live until the tasks have saved: their last messages would be lost, and srun kills them on a broken pipe.
+{ srun --distribution=block "$@" 2>&1 >&3 | (trap '' TERM && exec tee "$messages") >&2; } 3>&1
 status=${PIPESTATUS[0]}
 # srun returns 143 if Slurm's SIGTERM has ended a task. The highest other exit code is then the cause.
 if [ "$status" = 143 ]; then

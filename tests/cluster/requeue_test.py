@@ -60,6 +60,22 @@ def test_batch_script_ends_other_tasks(tmp_path, failure, reaction_to_sigterm, s
         slurm().run("scancel", job, check=False)
 
 
+def test_batch_script_keeps_the_log_of_a_cancelled_job(tmp_path):
+    task = """
+        trap 'sleep 1; echo has saved >&2; exit 130' TERM
+        echo waiting >&2
+        while :; do sleep 0.1; done
+    """
+    options = "--parsable", "--nodes=2", f"--chdir={tmp_path}", "--output=log"
+    job = slurm().run("sbatch", *options, str(BATCH_SCRIPT), "bash", "-c", task).strip()
+    log = tmp_path / "log"
+    try:
+        wait_until(lambda: log.exists() and log.read_text().count("waiting") == 2, "the tasks")
+    finally:
+        slurm().run("scancel", job)
+    wait_until(lambda: log.read_text().count("has saved") == 2, "the tasks' last messages")
+
+
 @pytest.mark.long
 def test_recipe_survives_time_limit_and_preemption():
     directory = cluster().directory

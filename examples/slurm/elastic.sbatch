@@ -26,7 +26,8 @@ run_node() {
   for attempt in $(seq "${MAX_ATTEMPTS:-20}"); do
     GOSSAMER_RANK=$node srun --nodes=1 --ntasks=1 --nodelist="${hosts[node]}" \
       gossamer run --nproc-per-node="${PROCESSES_PER_NODE:-$SLURM_GPUS_ON_NODE}" -- \
-      python examples/slurm/fsdp.py --elastic --checkpoints "checkpoints-$SLURM_JOB_ID" "$@" && return
+      python examples/slurm/fsdp.py --elastic --checkpoints "checkpoints-$SLURM_JOB_ID" "$@"
+    case $? in 0 | 130) return ;; esac  # finished, or asked to stop
     [ -e "$GOSSAMER_OUT/model.safetensors" ] && return  # the others have finished
     echo "node $node on ${hosts[node]} has failed in attempt $attempt"
   done

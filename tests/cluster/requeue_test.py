@@ -1,5 +1,6 @@
 """Runs the documented recipe for preemption, and the batch script of the InfiniBand guide, under Slurm."""
 
+import os
 import re
 import subprocess
 import sys
@@ -74,6 +75,17 @@ def test_batch_script_keeps_the_log_of_a_cancelled_job(tmp_path):
     finally:
         slurm().run("scancel", job)
     wait_until(lambda: log.read_text().count("has saved") == 2, "the tasks' last messages")
+
+
+@pytest.mark.parametrize(("exit_code", "attempts"), [(130, 1), (5, 3)], ids=["stopped", "failed"])
+def test_elastic_batch_script_restarts_only_failed_nodes(tmp_path, exit_code, attempts):
+    """After `gossamer stop`, a restart would continue the job from its checkpoint."""
+    for name, text in ("scontrol", "echo n1"), ("srun", f"echo >>attempts; exit {exit_code}"):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "1", "MAX_ATTEMPTS": "3"}
+    subprocess.run(["bash", ROOT / "examples/slurm/elastic.sbatch"], cwd=tmp_path, env=variables)
+    assert (tmp_path / "attempts").read_text().count("\n") == attempts
 
 
 @pytest.mark.long

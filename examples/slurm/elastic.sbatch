@@ -8,14 +8,14 @@
 #SBATCH --exclusive --time=08:00:00
 # Even an exclusive job gets only the default amount of memory, unless it asks for all.
 #SBATCH --mem=0
-# The allocation outlives a host that goes down.
+# The allocation outlives a host that goes down. This script needs the first one, on which it runs.
 #SBATCH --no-kill
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.
 #SBATCH --propagate=NONE
 
 mapfile -t hosts < <(scontrol show hostnames "$SLURM_JOB_NODELIST")
 port=$((20000 + SLURM_JOB_ID % 10000))
-# A node that returns tries all addresses, so it finds the run even if the first host is down.
+# A node that returns tries all addresses, so it finds the run even if the first node has failed.
 addresses=$(printf "%s:$port," "${hosts[@]}")
 export GOSSAMER_RENDEZVOUS=${addresses%,} GOSSAMER_PEERS=${#hosts[@]} GOSSAMER_OUT=out/elastic-$SLURM_JOB_ID
 

@@ -171,13 +171,15 @@ void note_unused_port_rate(FabricReport& report) {
       bit_rate(report.expected_bandwidth), bit_rate(rate)));
 }
 
+// A minimum bandwidth replaces the comparison of the hosts with each other, which may differ by design.
 void add_all_reduce_problems(FabricReport& report) {
+  std::vector<std::string>& findings = report.min_bandwidth > 0 ? report.notes : report.problems;
   std::vector<double> all_reduces;
   for (const RankReport& rank : report.ranks) all_reduces.push_back(rank.all_reduce);
   const double typical = quantile_of(all_reduces, 0.75);
   for (const RankReport& rank : report.ranks)
     if (falls_short(rank.all_reduce, typical))
-      report.problems.push_back(fmt::format(
+      findings.push_back(fmt::format(
           "slow node: the NCCL all-reduce on {} reaches {} instead of {}; check `nvidia-smi nvlink -s`",
           rank.host, bit_rate(rank.all_reduce), bit_rate(typical)));
 }

@@ -207,6 +207,15 @@ TEST(DoctorFabric, FindsUniformlySlowFabric) {
   EXPECT_THAT(judge(100e9, 75e9).problems.at(2), HasSubstr("400 Gbit/s instead of at least 600 Gbit/s"));
 }
 
+TEST(DoctorFabric, OnlyNotesSlowAllReduceIfBandwidthIsRequired) {
+  FabricReport report = cluster_of(4, 2);
+  report.min_bandwidth = 40e9;
+  report.ranks[2].all_reduce = 100e9;
+  add_problems(report);
+  EXPECT_THAT(report.problems, IsEmpty());
+  EXPECT_THAT(report.notes, ElementsAre(HasSubstr("the NCCL all-reduce on n1 reaches 800 Gbit/s")));
+}
+
 TEST(DoctorFabric, NamesFaultsAmongManyNodes) {
   FabricReport report = cluster_of(1024, 8);
   for (LinkReport& link : report.links) {

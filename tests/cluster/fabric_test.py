@@ -158,8 +158,7 @@ def test_one_rank_per_gpu():
         output = process.communicate(timeout=100)[0]
     assert len(set(re.findall(r"^(n[12]) +\d +[01] +(0000:\S+) .* Mbit/s", output, re.M))) == 4, output
     assert re.findall(r"^(n\d) +\S+ .bit/s$", output, re.M) == ["n1", "n2"], output
-    # The speed of the fake NCCL depends on the load of this machine.
-    assert all("NCCL all-reduce on" in fault and "reaches" in fault for fault in faults(output)), output
+    assert process.returncode == 0, output
 
 
 def test_dead_rdma_ports_are_not_ready():

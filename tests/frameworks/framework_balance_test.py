@@ -292,6 +292,35 @@ def test_accelerate_resumes_at_the_position_of_the_job(stop_at):
     assert_counts_follow_the_shares()
 
 
+@pytest.mark.long_except("1")
+@pytest.mark.parametrize("steps", [1, 2])
+def test_accelerate_shuffles_anew_after_an_epoch_that_ends_early(steps):
+    """With these shares, the slow peer leaves a pass of one step after its first batch."""
+
+    def train():
+        settings = {"algorithm": "all-reduce", "balance": [3, 1]}
+        accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=settings)
+        module = Model()
+        module.step = lambda: accelerator.gossip.step
+        model, optimizer, loader = accelerator.prepare(
+            module, torch.optim.SGD(module.parameters(), LR), DataLoader(DATA, BATCH, shuffle=True)
+        )
+        for epoch in range(1, 4):
+            for batch in loader:
+                with accelerator.accumulate(model):
+                    accelerator.backward(model(**batch)["loss"])
+                    optimizer.step()
+                    optimizer.zero_grad()
+                if accelerator.gossip.step == epoch * steps:
+                    break
+        accelerator.end_training()
+
+    launch(train)
+    samples = [frozenset(itertools.chain(*batches)) for batches in combined_steps()]
+    assert [len(of_step) for of_step in samples] == [4 * BATCH] * 3 * steps
+    assert len(set(samples)) == len(samples)
+
+
 @pytest.mark.long_except("gathering")
 @pytest.mark.parametrize("loop", ["gathering", "skipping", "reading ahead", "counting"])
 def test_accelerate_rejects_a_loop_that_assumes_equal_counts(loop):

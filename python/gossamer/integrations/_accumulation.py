@@ -75,12 +75,28 @@ class PreparedLoader(DataLoaderShard):
             return super().__iter__()
         if gossip.standalone:
             return self.dealt.dealer.checking_pace(self.windows.follow_steps(self.dealt))
-        return self._deal_if_training(self.windows, gossip, self.dealt)
+        return self._balanced_pass(self.windows, gossip, self.dealt)
 
-    def _deal_if_training(
+    def _balanced_pass(
         self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: FrameworkGossip.DealtLoader
     ) -> Iterator[Any]:
-        epoch, step, served = self.iteration, gossip.step, 0
+        epoch, step = self.iteration, gossip.step
+        try:
+            yield from self._deal_if_training(windows, gossip, dealt, epoch)
+        finally:
+            # The order follows from this number, which Accelerate raises only after a complete pass. A script
+            # that ends its epochs early would therefore train on the same samples in each.
+            if gossip.step != step:
+                self.iteration = max(self.iteration, epoch + 1)
+
+    def _deal_if_training(
+        self,
+        windows: "AccumulationWindows",
+        gossip: FrameworkGossip,
+        dealt: FrameworkGossip.DealtLoader,
+        epoch: int,
+    ) -> Iterator[Any]:
+        step, served = gossip.step, 0
         self.has_trained = self.is_declared
         if not self.has_trained:
             # A process gets the same first batch in both divisions, so the script's use of it can decide.
@@ -99,7 +115,6 @@ class PreparedLoader(DataLoaderShard):
         if self.use_stateful_dataloader:
             raise ConfigError(f"with balance, the state of this loader is not its position; {_USE_EPOCHS}")
         yield from windows.deal_epoch(dealt, epoch, step, served)
-        self.iteration = epoch + 1
 
 
 class AccumulationWindows:

@@ -4,6 +4,7 @@ import itertools
 import json
 import multiprocessing
 import os
+import random
 import signal
 import time
 import types
@@ -16,7 +17,13 @@ import pytest
 import torch
 from accelerate.data_loader import BatchSamplerShard
 from launching import launch
-from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    SubsetRandomSampler,
+)
 from transformers import TrainerCallback, TrainingArguments
 
 import gossamer
@@ -646,6 +653,61 @@ def test_members_keep_the_planned_epochs_of_a_sampler_and_say_so(tmp_path, monke
         assert used == [index + gossip.rank for index in (0, 2, 10, 12, 20, 22)]
         assert sum("so the epoch misses some samples" in str(w.message) for w in caught) == 2
         accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+
+
+class Shuffler:
+    def __init__(self, source):
+        self.source, self.passes = source, 0
+
+    def __len__(self):
+        return len(SAMPLES)
+
+    def __iter__(self):
+        yield from self.source.sample(range(len(self)), len(self))
+        self.passes += 1
+
+
+class CountingShuffler(Shuffler):
+    def __iter__(self):
+        self.source.seed(self.passes)
+        return super().__iter__()
+
+
+class EpochShuffler(Shuffler):
+    def set_epoch(self, epoch):
+        self.source.seed(epoch)
+
+
+SHUFFLERS = {
+    "own": lambda: Shuffler(random.Random(0)),
+    "counting": lambda: CountingShuffler(random.Random()),
+    "epoch": lambda: EpochShuffler(random.Random()),
+    "torch": lambda: SubsetRandomSampler(range(len(SAMPLES)), torch.Generator()),
+}
+
+
+@pytest.mark.long_except("own-False", "torch-False", "counting-True")
+@pytest.mark.parametrize("is_lightning", [False, True])
+@pytest.mark.parametrize("kind", SHUFFLERS)
+def test_warns_if_a_dealt_order_cannot_be_drawn_again(kind, is_lightning, tmp_path, monkeypatch):
+    """Lightning hides the script's sampler in its own, so that a generator cannot be replayed."""
+
+    def train(model):
+        sampler = SHUFFLERS[kind]()
+        loader = DataLoader(SAMPLES, BATCH_SIZE, sampler=sampler)
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            if is_lightning:
+                with_lightning(model, loader=loader, max_steps=1)
+            else:
+                prepare(model, loader)[0].end_training()
+                assert list(sampler) == list(SHUFFLERS[kind]()) or kind == "epoch"
+        warns = kind in ("own", "counting") or (kind == "torch" and is_lightning)
+        count = sum("depends on its earlier passes" in str(w.message) for w in caught)
+        assert count == (warns and model.owner.gossip.rank == 0)
 
     monkeypatch.chdir(tmp_path)
     launch(run_member, 2, train, {})

@@ -10,7 +10,7 @@ import copy
 import itertools
 import pickle
 import zlib
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -477,10 +477,42 @@ def reshuffles(loader: Any) -> bool:
     """Returns whether a data loader is seen to change its order between epochs.
 
     A script with a fixed order gets exactly those batches. Any change suffices, because ``SharedPass`` does
-    not rely on a random order. The function draws indices from a copy of the sampler. It loads no data, and
-    keeps all random states.
+    not rely on a random order.
     """
-    samplers = samplers_of(loader)
+    return _changes_order(loader, samplers_of(loader), _set_epoch_of)
+
+
+def keeps_own_state(loader: Any, samplers: Sequence[Any], replays_generator: bool) -> bool:
+    """Returns whether a loader's samplers are seen to give two passes over one epoch different orders.
+
+    Args:
+        loader: The data loader.
+        samplers: Nested samplers of it. They get the same epoch and global random state in each pass.
+        replays_generator: Whether the ``generator`` of the innermost one has the same state too.
+    """
+
+    def repeat_first_pass(copies: Sequence[Any], _: int) -> None:
+        rng.seed(0, with_gpus=False)
+        _set_epoch_of(copies, 0)
+        if replays_generator and has_torch_generator(copies[-1]) and copies[-1].generator is not None:
+            copies[-1].generator.manual_seed(0)
+
+    return _changes_order(loader, samplers, repeat_first_pass)
+
+
+def _set_epoch_of(samplers: Sequence[Any], epoch: int) -> None:
+    for sampler in samplers:
+        if hasattr(sampler, "set_epoch"):
+            sampler.set_epoch(epoch)
+
+
+def _changes_order(
+    loader: Any, samplers: Sequence[Any], prepare: Callable[[Sequence[Any], int], None]
+) -> bool:
+    """Compares a few passes over copies of the samplers. It loads no data, and keeps all random states.
+
+    Before each pass, ``prepare`` receives the copies and its number.
+    """
     length = exact_length(loader)
     if not samplers or not length:
         return False
@@ -497,9 +529,7 @@ def reshuffles(loader: Any) -> bool:
     orders = set()
     with rng.preserved():
         for epoch in range(3 + _COMPARED_BATCHES // length):  # a short epoch may repeat by chance
-            for sampler in copies:
-                if hasattr(sampler, "set_epoch"):
-                    sampler.set_epoch(epoch)
+            prepare(copies, epoch)
             indices = iter(copies[0])
             orders.add(_digest(list(itertools.islice(indices, _COMPARED_BATCHES)), (0, 0)))
             if len(orders) > 1:

@@ -414,11 +414,23 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
             own = seed_of(samplers[-1])
             index = self._agree_on_seed(seed if own is None else own)
             order = BatchOrder(loader, samplers, self.shares.seeds, index, keeps_length=self.standalone)
+            self.check_sampler(loader, samplers, replays_generator=True)
         dealer = Dealer(order, self.shares, nominal)
         if self.standalone:
             dealer.require_batches()
             self._warn_about_absent_members()
         return DealtLoader(loader, dealer)
+
+    def check_sampler(self, loader: Any, samplers: Sequence[Any], replays_generator: bool) -> None:
+        """Warns if the order of a dealt dataset cannot be drawn again. See ``keeps_own_state()``."""
+        if own_pace.keeps_own_state(loader, samplers, replays_generator):
+            self.warn(
+                f"the order of {type(samplers[-1]).__name__} depends on its earlier passes, but the peers "
+                "must be able to draw that of any epoch again\n"
+                "an epoch may therefore repeat some samples and miss others, above all after a resume\n"
+                "to use each sample once per epoch, derive the order only from a fixed seed and the argument "
+                "of set_epoch()"
+            )
 
     @property
     def _is_in_own_loop(self) -> bool:

@@ -483,6 +483,8 @@ class GossipStrategy(DDPStrategy):
             limit = trainer.limit_train_batches
             uses_all = isinstance(limit, float) and limit == 1  # an integer counts batches
             gossip.require_for_standalone({"a Subset instead of limit_train_batches": uses_all})
+            if isinstance(samplers[-1], DistributedSamplerWrapper):
+                gossip.check_sampler(dataloader, [_unwrapped(samplers[-1])], replays_generator=False)
             dealt.dealer.is_compared &= not trainer.reload_dataloaders_every_n_epochs
             return _DealtPasses(dealt)
         return gossip.read_as_member(dataloader, lambda: gossip.batches_before(nominal))
@@ -676,12 +678,14 @@ def _averages_weights(callback: Callback) -> bool:
 
 def _shuffles_anew(loader: Any) -> bool:
     """Returns whether each pass draws its order from a random number generator."""
-    for sampler in FrameworkGossip.samplers_of(loader):
-        if isinstance(sampler, DistributedSamplerWrapper):  # in which Lightning shards the script's sampler
-            sampler = sampler.dataset._sampler  # type: ignore[attr-defined]
-        if hasattr(sampler, "generator"):
-            return True
-    return False
+    return any(hasattr(_unwrapped(sampler), "generator") for sampler in FrameworkGossip.samplers_of(loader))
+
+
+def _unwrapped(sampler: Any) -> Any:
+    """Returns the script's sampler if this is the one in which Lightning shards it."""
+    if isinstance(sampler, DistributedSamplerWrapper):
+        return sampler.dataset._sampler  # type: ignore[attr-defined]
+    return sampler
 
 
 def _epochs_done(trainer: Any) -> float:

@@ -124,6 +124,7 @@ class Dealer:
             None  # with the lead and the steps of the last one
         )
         self._pace: int | None = None  # the batches that the script has read in the last measured step
+        self._has_told_count = False  # whether ``Gossip.micro_batches`` has followed this dataset
 
     def __len__(self) -> int:
         """Returns the batches per epoch of a process under DDP."""
@@ -291,7 +292,11 @@ class Dealer:
     def follow_steps(self) -> None:
         """Makes ``Gossip.micro_batches`` the number of batches that this dataset has for the current step."""
         self._shares.has_common_data = True
-        self._shares.count_dealt_batches = lambda: len(self.places(self.current()))
+        self._shares.count_dealt_batches = self._tell_count
+
+    def _tell_count(self) -> int:
+        self._has_told_count = True
+        return len(self.places(self.current()))
 
     def current(self) -> Position:
         """Returns the position of the current step, if the job has read this dataset since step 0."""
@@ -340,6 +345,7 @@ class Dealer:
             following, earlier_lead, earlier_taken = self._next_pass
             if lead == earlier_lead and taken > earlier_taken:
                 position = following
+                self._check_start_of_pass(position.step)
         self._next_pass = None
         while True:
             yield position
@@ -352,6 +358,21 @@ class Dealer:
             position = following
             if shares.balanced and position.step > shares.step:
                 self._check_reading_ahead(position.step, reads_ahead)
+
+    def _check_start_of_pass(self, step: int) -> None:
+        """Warns if the script does not begin this step's epoch in it, so that a resume would read elsewhere.
+
+        Prefetching begins a pass early too. That is no error if the steps have the counts of this dataset.
+        """
+        ignores_short_step = len(self) % self.nominal != 0 and not self._has_told_count
+        if self._shares.step > step or (self._shares.step < step and ignores_short_step):
+            self._shares.warn_about_position(
+                f"the script begins a pass over its data in step {self._shares.step}, but that epoch begins "
+                f"with step {step}",
+                "repeat" if self._shares.step < step else "skip",
+                "read gossip.micro_batches batches in each step, which is fewer in an epoch's last one; that "
+                "number follows the dataset that was dealt last, so do not deal one for evaluation",
+            )
 
     def checking_pace(self, batches: Iterable[Any]) -> Iterator[Any]:
         """Yields the batches of a pass, and warns if the script's steps do not have ``nominal`` of them.
@@ -376,7 +397,13 @@ class Dealer:
         previous, self._pace = self._pace, count
         # With balance, each step compares its backward passes with the peer's share.
         if count == previous != self.nominal and not self._shares.balanced:
-            self._shares.warn_about_pace(count, self.nominal)
+            self._shares.warn_about_position(
+                f"the script reads its training data at {count} batches per step, but "
+                f"gradient_accumulation_steps is {self.nominal}",
+                "repeat" if count > self.nominal else "skip",
+                f"set gradient_accumulation_steps={count}, and read gossip.micro_batches batches in each "
+                "step",
+            )
 
     @property
     def _lead(self) -> int:

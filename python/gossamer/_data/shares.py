@@ -37,7 +37,7 @@ class Shares:
         self.seeds: list[int] = []
         self.has_dealer = self.has_common_data = False
         self.count_dealt_batches: Callable[[], int] | None = None
-        self._has_warned = self._has_warned_about_pace = self._has_declared_balance = False
+        self._has_warned = self._has_warned_about_position = self._has_declared_balance = False
         self._equal_steps = 0  # the job's first steps, which are known to have had equal shares
 
     @property
@@ -102,17 +102,14 @@ class Shares:
             self._equal_steps += 1
         return False
 
-    def warn_about_pace(self, count: int, nominal: int) -> None:
-        """Says once, in the main process, that the script reads ``count`` batches per step."""
-        if self._has_warned_about_pace or not self._comm.is_main:
+    def warn_about_position(self, cause: str, effect: str, remedy: str) -> None:
+        """Says once, in the main process, that a resume would "repeat" or "skip" samples."""
+        if self._has_warned_about_position or not self._comm.is_main:
             return
-        self._has_warned_about_pace = True
+        self._has_warned_about_position = True
         warnings.warn(
-            f"the script reads its training data at {count} batches per step, but "
-            f"gradient_accumulation_steps is {nominal}\n"
-            "the place in the data follows from the step, so a job that resumes or a member that returns "
-            f"would {'repeat' if count > nominal else 'skip'} samples\n"
-            f"set gradient_accumulation_steps={count}, and read gossip.micro_batches batches in each step",
+            f"{cause}\nthe place in the data follows from the step, so a job that resumes or a member that "
+            f"returns would {effect} samples\n{remedy}",
             stacklevel=1,
         )
 

@@ -28,7 +28,8 @@ class DealtSampler(StepSampler):
     A pass begins at the current step, and ends with the epoch, so there is no ``set_epoch()``. The sampler
     assumes that the job has read it since step 0, with ``gradient_accumulation_steps`` batches per step.
     ``gossip.micro_batches`` becomes the number of its batches in the current step, which is smaller in the
-    last step of an epoch. An asynchronous peer reads its share at its own pace.
+    last step of an epoch. An asynchronous peer reads its share at its own pace. Evaluation
+    needs whole passes, so give it a ``DistributedSampler`` instead.
 
     ``epochs()`` accepts such a loader too. Only that loop discards what workers have loaded in advance, as it
     must after a rejoin, or if they read further ahead than ``balance="auto"`` announces its shares.

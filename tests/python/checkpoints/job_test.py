@@ -302,10 +302,10 @@ def test_invalid_job_is_rejected(job, words):
         simulate(lambda _: job)
 
 
-def simulate_sampler(nominal, reads, passes, ahead):
+def simulate_sampler(nominal, reads, passes, ahead, ahead_of_passes=0, other_samples=0):
     """Like a DataLoader with workers, each pass reads ``ahead``."""
 
-    def prefetch(sampler):
+    def prefetch(sampler, ahead=ahead):
         source = iter(sampler)
         queue = list(itertools.islice(source, ahead))
         for indices in source:
@@ -319,6 +319,9 @@ def simulate_sampler(nominal, reads, passes, ahead):
         with gossamer.join(model, optimizer, gradient_accumulation_steps=nominal) as gossip:
             sampler = gossamer.DealtSampler(gossip, range(96), 2)
             batches = itertools.chain.from_iterable(map(prefetch, itertools.repeat(sampler)))
+            batches = prefetch(batches, ahead_of_passes)
+            if other_samples:
+                gossamer.DealtSampler(gossip, range(other_samples), 2)
             for _ in gossip.steps(12):
                 optimizer.zero_grad()
                 for _ in itertools.islice(batches, reads or gossip.micro_batches):
@@ -339,6 +342,25 @@ def test_sampler_warns_if_steps_read_another_number_of_batches(nominal, reads, p
         warnings.simplefilter("always")
         simulate_sampler(nominal, reads, passes, ahead)
     messages = [str(item.message) for item in caught if "batches per step" in str(item.message)]
+    assert [words in message for message in messages] == [True] * bool(words)
+
+
+@pytest.mark.parametrize(
+    ("nominal", "reads", "options", "words"),
+    [
+        (5, 5, {}, "in step 4, but that epoch begins with step 5"),
+        (6, None, {"other_samples": 52}, "in step 10, but that epoch begins with step 8"),
+        (5, None, {"ahead_of_passes": 7}, None),
+        (6, 6, {"ahead_of_passes": 7}, None),
+    ],
+    ids=["ignored short step", "second dataset", "prefetched", "prefetched whole steps"],
+)
+def test_sampler_warns_if_an_epoch_begins_in_another_step(nominal, reads, options, words):
+    """An epoch has 24 batches per peer."""
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        simulate_sampler(nominal, reads, 1, 0, **options)
+    messages = [str(item.message) for item in caught if "follows from the step" in str(item.message)]
     assert [words in message for message in messages] == [True] * bool(words)
 
 

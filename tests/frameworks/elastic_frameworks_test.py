@@ -910,6 +910,20 @@ def test_member_with_another_job_is_refused(train, common, odd, words, tmp_path,
     assert {record["member"] for record in records if record["step"] == 5 and "lr" in record} == {0, 1}
 
 
+@pytest.mark.long_except("with_accelerate")
+@pytest.mark.parametrize("train", [with_trainer, with_accelerate, with_lightning])
+def test_members_do_not_resume_with_another_pretrained_model(train, tmp_path, monkeypatch):
+    def fine_tune(model, name, steps):
+        model.linear.config = types.SimpleNamespace(name_or_path=name)
+        train(model, max_steps=steps)
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, fine_tune, {}, name="here/base", steps=1)
+    with pytest.raises(gossamer.ConfigError, match=r"model is 'chat' here, but 'base'.*accept_changed_job"):
+        launch(run_member, 2, fine_tune, {}, name="here/chat", steps=2)
+    launch(run_member, 2, fine_tune, {}, name="there/base", steps=2)
+
+
 def read_in_steps(model, data, total, reads=None):
     """Returns the warnings of a loop that takes ``reads`` batches per step, or else its share."""
     accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)

@@ -4,6 +4,7 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -19,6 +20,18 @@ PEER_STATE = "gossamer_peer_state"
 def has_own_checkpoints(settings: dict[str, Any]) -> bool:
     """Returns whether Gossamer's checkpoints replace the framework's, as in a standalone member."""
     return bool(settings.get("checkpoint_dir"))
+
+
+def pretrained_name(model: torch.nn.Module) -> str | None:
+    """Returns the name of the first pretrained Hugging Face model in a module, or None.
+
+    It lacks the directory, which may differ between machines.
+    """
+    names = (getattr(getattr(module, "config", None), "name_or_path", None) for module in model.modules())
+    path = Path(next((name for name in names if name and isinstance(name, str)), ""))
+    if (path / "trainer_state.json").exists():  # a checkpoint, whose name says nothing about the model
+        return None
+    return path.name or None
 
 
 def sharding_remedy(cpu_option: str) -> str:

@@ -20,7 +20,15 @@ from torch.utils.data import DataLoader
 from .. import ConfigError, PeerLostError
 from .._framework import FrameworkGossip
 from ._accumulation import AccumulationWindows, PreparedLoader
-from ._common import PEER_STATE, averaged, no_sync, one_backward_pass, sharding_remedy, training_passes
+from ._common import (
+    PEER_STATE,
+    averaged,
+    no_sync,
+    one_backward_pass,
+    pretrained_name,
+    sharding_remedy,
+    training_passes,
+)
 from ._dealing import collective_in_micro_batch, deal, read_as_member, warn_about_split_batches
 
 __all__ = ["GossipAccelerator"]
@@ -165,6 +173,7 @@ class GossipAccelerator(Accelerator):
             has_loop=True,
             accumulation_steps=self.gradient_accumulation_steps,
         )
+        self.gossip.declare_job(model=pretrained_name(self.gossip.model))
         self.gossip.keep_weights_on_stop(
             self.project_dir or "out",
             "iterate with accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir",

@@ -26,7 +26,15 @@ from lightning.pytorch.strategies.launchers import _SubprocessScriptLauncher
 
 from .. import ConfigError
 from .._framework import FrameworkGossip
-from ._common import PEER_STATE, averaged, has_own_checkpoints, logger, no_sync, training_passes
+from ._common import (
+    PEER_STATE,
+    averaged,
+    has_own_checkpoints,
+    logger,
+    no_sync,
+    pretrained_name,
+    training_passes,
+)
 
 __all__ = ["GossipStrategy"]
 
@@ -512,7 +520,9 @@ class GossipStrategy(DDPStrategy):
         if gossip:
             trainer: Any = gossip.model.trainer
             gossip.set_remaining_steps(trainer.estimated_stepping_batches - trainer.global_step)
-            gossip.declare_job(steps=trainer.max_steps, epochs=trainer.max_epochs)
+            gossip.declare_job(
+                model=pretrained_name(gossip.model), steps=trainer.max_steps, epochs=trainer.max_epochs
+            )
         if gossip and gossip.standalone:
             _next_step(gossip)
             if gossip.loop_has_ended:

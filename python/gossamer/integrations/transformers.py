@@ -28,6 +28,7 @@ from ._common import (
     logger,
     no_sync,
     one_backward_pass,
+    pretrained_name,
     sharding_remedy,
     training_passes,
 )
@@ -538,14 +539,6 @@ class GossipTrainer(Trainer):
         super()._load_best_model()
 
 
-def _name_of(model: nn.Module) -> str | None:
-    """Returns the name of the pretrained model, without the directory, which may differ between machines."""
-    path = Path(getattr(getattr(model, "config", None), "name_or_path", None) or "")
-    if (path / TRAINER_STATE_NAME).exists():  # a checkpoint, whose name says nothing about the model
-        return None
-    return path.name or None
-
-
 def _tokenizer_of(trainer: Trainer) -> Any:
     """Returns the tokenizer, or None. A multimodal processor contains one, as do the collators that pad."""
     processor = trainer.processing_class
@@ -573,7 +566,7 @@ class _RunCallback(TrainerCallback):
                 accumulation_steps=args.gradient_accumulation_steps,
             )
         gossip.declare_job(
-            model=_name_of(objects["model"]),
+            model=pretrained_name(objects["model"]),
             tokenizer=describe_vocabulary(_tokenizer_of(trainer)),
         )
         if gossip.standalone or not args.ignore_data_skip:  # which is Trainer's way to resume with other data

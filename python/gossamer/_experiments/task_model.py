@@ -73,10 +73,7 @@ class TaskModel:
         self._has_computed = False
 
         # With requires_grad, an enclosing torch.autocast would keep the weights of the first evaluation.
-        self._tested_model = _copy_model(task).eval().requires_grad_(False)
-        self._tested_weights = torch.empty(1, self._size, dtype=torch.float32, device=device)
-        for name, view in self._split_weights(self._tested_weights).items():
-            self._tested_model.get_parameter(name).data = view[0]
+        self._tested_model = _copy_model(task).requires_grad_(False)
 
     def to_native(self) -> TorchModel:
         """Returns the object through which the trainer calls this one."""
@@ -151,9 +148,7 @@ class TaskModel:
         self, weights: bytearray, buffers: bytearray, rows: bytearray, uses_training_set: bool, seed: int
     ) -> tuple[float, float]:
         """Returns the mean loss and the accuracy, or NaN for it. No ``rows`` stand for the whole test set."""
-        self._tested_weights.copy_(torch.frombuffer(weights, dtype=torch.float32))
-        for name, values in self._split_buffers(buffers, 1).items():
-            self._tested_model.get_buffer(name).copy_(values[0])
+        self._load_tested_model(weights, buffers)
         inputs, targets = self._train if uses_training_set else self._test
         if rows:
             indices = torch.frombuffer(rows, dtype=torch.int64).to(self._device)
@@ -173,6 +168,17 @@ class TaskModel:
             correct += int(hits.sum())
             labelled += len(hits)
         return loss / len(indices), correct / labelled if labelled else math.nan
+
+    def _load_tested_model(self, weights: bytearray, buffers: bytearray) -> None:
+        # In eval mode, a module may keep values that it has derived from its weights, as a merged LoRA layer
+        # does. It relies on the weights changing only in train mode.
+        self._tested_model.train()
+        matrix = torch.frombuffer(weights, dtype=torch.float32).view(1, -1).to(self._device)
+        for name, values in self._split_weights(matrix).items():
+            self._tested_model.get_parameter(name).copy_(values[0])
+        for name, values in self._split_buffers(buffers, 1).items():
+            self._tested_model.get_buffer(name).copy_(values[0])
+        self._tested_model.eval()
 
     def _test_batch(self, inputs: Tensor, targets: Tensor) -> tuple[float, Tensor]:
         """Returns the mean loss, and for each sample that has a class, whether the prediction is correct."""

@@ -246,6 +246,50 @@ def test_evaluations_under_autocast_use_the_current_weights():
     assert results.runs.test_loss[0] == pytest.approx(expected, rel=1e-4)
 
 
+class MergedAdapter(nn.Linear):
+    """Adds its trainable part to the frozen weight for as long as it is in eval mode, like a LoRA layer."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.weight.requires_grad_(False)
+        self.adapter = nn.Parameter(torch.zeros(CLASSES, FEATURES))
+
+    def train(self, mode=True):
+        if mode != self.training:
+            self.weight.data += -self.adapter.data if mode else self.adapter.data
+        return super().train(mode)
+
+    def forward(self, inputs):
+        return super().forward(inputs) + (inputs @ self.adapter.T if self.training else 0)
+
+
+class CachedWeight(nn.Linear):
+    """Computes its effective weight only once in eval mode."""
+
+    def __init__(self):
+        super().__init__(FEATURES, CLASSES)
+        self.cache = None
+
+    def train(self, mode=True):
+        if mode:
+            self.cache = None
+        return super().train(mode)
+
+    def forward(self, inputs):
+        if not self.training and self.cache is None:
+            self.cache = self.weight.tanh()
+        return inputs @ (self.weight.tanh() if self.training else self.cache).T + self.bias
+
+
+@pytest.mark.parametrize("build", [MergedAdapter, CachedWeight])
+def test_evaluations_renew_what_eval_mode_derives_from_the_weights(build):
+    results, saved = train(task_of(build()), trainer={"steps": 5, "batch_size": 8}, **D_PSGD)
+    losses = [results.runs.test_loss[0], *results.peers.test_loss]
+    for tensors, loss in zip([saved["model"], *local_models(saved)], losses, strict=True):
+        (model := build()).load_state_dict(tensors)
+        assert loss == pytest.approx(cross_entropy(model.eval()(TEST[0]), TEST[1]).item(), rel=1e-4)
+
+
 def test_accuracy_omits_ignored_samples():
     model, labels = mlp(), TEST[1].clone()
     labels[::2] = -100

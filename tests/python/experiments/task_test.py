@@ -1,6 +1,7 @@
 """A gossamer.Task trains like plain PyTorch, like a function, and like the built-in trainer's own models."""
 
 import copy
+import functools
 import itertools
 import json
 import os
@@ -734,6 +735,62 @@ def test_generator_of_a_transform_is_refused(generator, draw):
     task = task_of(mlp(), transform=lambda inputs, training: inputs * draw(generator))
     with raises("random numbers from `generator` in transform"):
         gossamer.simulate(task, **D_PSGD)
+
+
+NOISE = numpy.random.default_rng(0)
+
+
+def add_noise(inputs):
+    return inputs + sum(NOISE.random() for _ in range(2))
+
+
+class Augmentation:
+    def __init__(self):
+        self.generator, self.calls = random.Random(0), 0
+
+    def __call__(self, inputs, training):
+        return inputs * self.generator.random()
+
+    def warm_up(self, inputs, training):
+        self.calls += 1
+        return inputs * min(1, self.calls / 10)
+
+
+class Noisy(nn.Module):
+    def forward(self, inputs):
+        return self.perturb(inputs)
+
+    def perturb(self, inputs):
+        return add_noise(inputs)
+
+
+def with_counter():
+    calls = 0
+
+    def loss(outputs, targets):
+        nonlocal calls
+        calls += 1
+        return cross_entropy(outputs, targets, label_smoothing=1 / calls)
+
+    return loss
+
+
+@pytest.mark.parametrize(
+    "changes, message",
+    [
+        ({"transform": lambda inputs, _: add_noise(inputs)}, "random numbers from `NOISE` in transform"),
+        ({"transform": lambda inputs, _, own=NOISE: inputs * own.random()}, "from `own` in transform"),
+        ({"transform": Augmentation().__call__}, "random numbers from a generator in transform"),
+        ({"transform": functools.partial(Augmentation())}, "random numbers from a generator in transform"),
+        ({"model": mlp(Noisy())}, "random numbers from `NOISE` in model"),
+        ({"transform": Augmentation().warm_up}, "changes transform.calls"),
+        ({"loss": with_counter()}, "changes loss.calls"),
+    ],
+    ids=["helper", "default", "method", "partial", "layer", "attribute", "closure"],
+)
+def test_shared_state_is_found_behind_functions_and_objects(changes, message):
+    with raises(message, "pass a training function"):
+        gossamer.simulate(task_of(**{"model": mlp()} | changes), **D_PSGD)
 
 
 def test_parameters_that_the_copies_would_not_train_are_refused():

@@ -37,6 +37,9 @@ if [ "$status" = 143 ]; then
   status=${cause:-143}
 fi
 
+# `gossamer stop` gives the same exit code as the signal before the time limit, but the job must not return.
+if grep -q 'the whole job was asked to stop' "$messages"; then exit "$status"; fi
+
 case $status in
   130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal
   5 | 6 | 134 | 135 | 137 | 139 | 143)            # a peer or node failed, or a signal killed a task

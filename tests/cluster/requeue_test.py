@@ -77,6 +77,26 @@ def test_batch_script_keeps_the_log_of_a_cancelled_job(tmp_path):
     wait_until(lambda: log.read_text().count("has saved") == 2, "the tasks' last messages")
 
 
+def test_batch_script_does_not_requeue_after_gossamer_stop(tmp_path):
+    (tmp_path / "run.yaml").write_text("algorithm: d-psgd\ntrainer: {task: quadratic, steps: 1000000000}\n")
+    command = GOSSAMER, "peer", "run.yaml", "--out", "job"
+    options = "--parsable", "--nodes=2", f"--chdir={tmp_path}", "--output=log"
+    environment = "--export=ALL,GOSSAMER_TRANSPORT_BACKEND=tcp"
+    job = slurm().run("sbatch", *options, environment, str(BATCH_SCRIPT), *map(str, command)).strip()
+
+    def fields():
+        return slurm().run("scontrol", "show", "job", job)
+
+    try:
+        wait_until((tmp_path / "job/peer-1.jsonl").exists, "training")
+        subprocess.run([GOSSAMER, "stop", tmp_path / "job"], check=True)
+        wait_until(lambda: not re.search("JobState=(RUNNING|COMPLETING)", fields()), "the end of the job")
+        assert "JobState=FAILED" in fields() and " ExitCode=130:0" in fields()
+        assert "stopped after saving a checkpoint" in (tmp_path / "log").read_text()
+    finally:
+        slurm().run("scancel", job, check=False)
+
+
 @pytest.mark.parametrize(("exit_code", "attempts"), [(130, 1), (5, 3)], ids=["stopped", "failed"])
 def test_elastic_batch_script_restarts_only_failed_nodes(tmp_path, exit_code, attempts):
     """After `gossamer stop`, a restart would continue the job from its checkpoint."""

@@ -107,7 +107,7 @@ Result<> confirm_plan(const LocalGroup& node, const ExchangeSession& session) {
 Result<std::optional<double>> share_agenda(const LocalGroup& node, ExchangeSession& session,
                                            std::uint64_t next_step, std::optional<double> seconds) {
   GOSSAMER_TRY(session.agenda().begin_step(next_step));
-  const bool has_agenda = session.planner().follows_agenda() || session.agenda().follows_shares();
+  const bool has_agenda = session.planner().follows_agenda() || session.agenda().follows_steps();
   if (node.size == 1 || !has_agenda) return seconds;
   GOSSAMER_TRY_ASSIGN(const double shortest, relay_agenda(node, session, seconds.value_or(0)));
   return shortest > 0 ? std::optional(shortest) : std::nullopt;

@@ -106,7 +106,7 @@ void Balancer::session_opened() {
   ranks_.present.clear();
   if (enabled()) connection_.session().planner().show_shares(history_);
   if (!is_automatic()) return;
-  agenda_->follow_shares();
+  agenda_->follow_steps();
   unreported_ = {};
   reported_count_.reset();
   policy_.emplace(ranks_.size);

@@ -1,5 +1,6 @@
 #include "runtime/plan/agenda/agenda_driver.h"
 
+#include "base/check.h"
 #include "runtime/group/wait_loop.h"
 
 namespace gossamer {
@@ -20,9 +21,9 @@ void AgendaDriver::follow_fragments(BlockHandler handler) {
   open_agenda();
 }
 
-void AgendaDriver::follow_shares() {
+void AgendaDriver::follow_steps() {
   const auto turn = peers_.exclude_background();
-  follows_shares_ = true;
+  follows_steps_ = true;
   open_agenda();
 }
 
@@ -45,6 +46,7 @@ std::vector<std::pair<PeerId, TimingReport::Speed>> AgendaDriver::take_speeds() 
 
 Result<> AgendaDriver::propose(AgendaEntry entry) {
   const auto turn = peers_.exclude_background();
+  GOSSAMER_CHECK(agenda_, "propose() needs follow_steps() or follow_fragments()");
   if (agenda_->entries().size() == entries_.size()) agenda_->propose(std::move(entry));
   return answer();
 }
@@ -59,7 +61,7 @@ Result<> AgendaDriver::await_round(Round round) {
 }
 
 Result<> AgendaDriver::begin_step(std::uint64_t step) {
-  if (!follows_shares_) return {};
+  if (!follows_steps_) return {};
   set_step(step);
   return await([&] { return agenda_->is_step_decided(step + kAnnouncedSteps); });
 }
@@ -91,7 +93,8 @@ Result<> AgendaDriver::follow_leader(std::string_view news) {
 }
 
 Result<> AgendaDriver::answer() {
-  if (!takes_part()) return receive_reports(/*view=*/nullptr);  // fixed shares compare their nominal counts
+  // Peers with fixed shares have no agenda, but report their number of micro-batches for comparison.
+  if (!takes_part()) return receive_reports(/*view=*/nullptr);
   const LockedEngine engine = data_.lock();
   if (peers_.is_elastic() && !(peers_.elastic() && peers_.elastic()->member())) return {};
   // This must be the engine's view, because that discards what a failed peer has sent under a lost commit.

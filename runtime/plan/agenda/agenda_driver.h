@@ -51,15 +51,16 @@ class AgendaDriver final : public Protocol {
 
   // An empty `handler` means that the fragments no longer do. Requires exclude_background().
   void follow_fragments(BlockHandler handler);
-  void follow_shares();
-  bool follows_shares() const { return follows_shares_; }
+  // For entries that begin at a step, such as the shares.
+  void follow_steps();
+  bool follows_steps() const { return follows_steps_; }
 
   // Sends `report` to the aggregator.
   void report(const TimingReport& report);
   // Returns the reports on speeds that have arrived since the last call, with their senders.
   std::vector<std::pair<PeerId, TimingReport::Speed>> take_speeds();
   // On the aggregator: see Agenda::propose(). Does nothing if entries(), on which the caller has based its
-  // proposal, is no longer the latest list.
+  // proposal, is no longer the latest list. REQUIRES: this peer leads its node, and follows such entries.
   Result<> propose(AgendaEntry entry);
   // See Agenda::refuse_fragments(). REQUIRES: this peer leads its node, and follows the fragments.
   void refuse_fragments();
@@ -68,7 +69,7 @@ class AgendaDriver final : public Protocol {
 
   // Call before anything depends on the fragments of `round`.
   Result<> await_round(Round round);
-  // Call before `step`, which announces the shares of kAnnouncedSteps further ones.
+  // Call before `step`, which relies on the entries of kAnnouncedSteps further ones.
   Result<> begin_step(std::uint64_t step);
   // Call if the step that is about to begin is not the one after the previous.
   void set_step(std::uint64_t step);
@@ -83,7 +84,7 @@ class AgendaDriver final : public Protocol {
   Result<> answer() override;
 
  private:
-  bool takes_part() const { return leads_node_ && (handle_block_ || follows_shares_); }
+  bool takes_part() const { return leads_node_ && (handle_block_ || follows_steps_); }
   void open_agenda();
   Result<> receive_reports(const View* view);
   Result<> await(const std::function<bool()>& is_decided);
@@ -100,7 +101,7 @@ class AgendaDriver final : public Protocol {
 
   // The background thread uses these too, so they require PeerTracker::exclude_background().
   BlockHandler handle_block_;
-  bool follows_shares_ = false;
+  bool follows_steps_ = false;
   std::optional<Agenda> agenda_;  // set if takes_part() has ever been true
   std::uint64_t step_ = 0;        // the one that is in progress or about to begin
   std::vector<std::pair<PeerId, TimingReport::Speed>> speeds_;

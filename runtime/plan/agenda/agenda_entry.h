@@ -1,7 +1,7 @@
 // The kinds of entries on a run's agenda (agenda.h), and where each may begin.
 //
-// To add a kind, add its type to AgendaEntry and its message to AgendaEntries in plan.proto. The compiler
-// then points out the functions in agenda_entry.cc that lack an overload for it.
+// To add a kind, add its type, which needs operator==, to AgendaEntry, and its message to AgendaEntries in
+// plan.proto. The compiler then points out the functions in agenda_entry.cc that lack an overload for it.
 #pragma once
 
 #include <cstdint>

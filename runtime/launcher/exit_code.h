@@ -57,7 +57,7 @@ inline std::string_view describe_exit_code(int code) {
   if (code >= 0 && code < static_cast<int>(std::size(kDescriptions))) return kDescriptions[code];
   if (code == 126) return "the program could not be started";
   if (code == exit_code(Errc::interrupted)) return "interrupted without a final checkpoint";
-  return code == kSavedExitCode ? "stopped by a signal" : "unknown exit code";
+  return code == kSavedExitCode ? "stopped on request" : "unknown exit code";
 }
 
 }  // namespace gossamer

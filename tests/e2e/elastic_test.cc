@@ -285,7 +285,7 @@ TEST_F(Elastic, HandlesConcurrentAbortAndKill) {
   for (const std::size_t rank : {4, 6}) ASSERT_TRUE(wait_for_rejoin(rank)) << run_->err();
   const ProcessResult result = expect_success(kPeers);
   EXPECT_EQ(count(result.err, "peer 6 stopped: asked to stop; continuing without it"), 1u) << result.err;
-  EXPECT_EQ(count(result.err, "peer 6 exited with code 130: stopped by a signal; restarting it"), 1u)
+  EXPECT_EQ(count(result.err, "peer 6 exited with code 130: stopped on request; restarting it"), 1u)
       << result.err;
 }
 

@@ -128,7 +128,8 @@ class CheckpointCoordinator {
   // a quarter of it was spent waiting for other peers, or once one of them has called announce_stop_alone().
   // The owner must then save without communication.
   Result<> check_stop_deadline();
-  // Whether check_stop_deadline() has failed or, for that announcement, is going to.
+  // Whether this peer has to save alone, because it has given up waiting, or another peer has said that it
+  // has. Reads those announcements.
   bool stops_alone();
   // Whether half of the grace period has passed.
   bool is_stop_overdue() const;

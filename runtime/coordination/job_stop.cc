@@ -50,7 +50,7 @@ Result<> JobStop::answer() {
   if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return {};
   if (has_request || is_spare(group_->rank()))
     (void)group_->send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
-  env_.log.info("the whole job was asked to stop");
+  env_.log.info("the whole job was asked to stop");  // examples/slurm/train.sbatch looks for this line
   // A peer that a launcher restarts while this one completes its step must not continue the job.
   group_->greet_joiners(kJobStopTopic, "stop");
   request_own_stop();

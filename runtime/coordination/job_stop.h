@@ -51,7 +51,7 @@ class JobStop final : public Protocol {
   // Guarded by Group::exclude_background().
   std::string file_;
   Time next_look_;
-  std::set<PeerId> confirmed_;
+  std::set<PeerId> confirmed_;  // the peers that have sent or repeated the request
 };
 
 // Asks the job that writes to `directory` to stop, and waits until one of its peers has taken the request.

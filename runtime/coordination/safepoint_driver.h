@@ -1,7 +1,7 @@
 // Connects a session's SafepointCoordinator (safepoint_coordinator.h) to the other peers.
 //
 // A safepoint is a point between two steps at which all peers pause. The CheckpointCoordinator uses them to
-// save and to stop, the Evaluator to begin an evaluation, and the Checkpointer to end a loop. These share one
+// save and to stop, the Evaluator to begin an evaluation, and TrainingLoops to end a loop. These share one
 // negotiation, because a peer that waits for one of them must not block a peer that waits for another.
 //
 // Obtain it from RunConnection::safepoints(). Only answer() may run on the background thread. Errors: corrupt

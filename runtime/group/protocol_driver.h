@@ -29,13 +29,13 @@ namespace gossamer {
 struct SessionEnv;
 struct SessionPosition;
 
-// Neither method may block. An error ends the session.
+// Neither method may wait for another peer. An error ends the session.
 class Protocol {
  public:
   virtual ~Protocol() = default;
 
   // Handles the messages that have arrived, and sends those that are due. It may run on the background
-  // thread, so it may call only Group::send(), Group::receive() and the accessors that allow that.
+  // thread, so it may make only the calls that Group::protocols() lists.
   virtual Result<> answer() { return {}; }
   // The same on the training thread. Override it if the protocol also depends on data that only this thread
   // may use, such as the state of the training loop.

@@ -296,6 +296,7 @@ Result<> ExchangeSession::end_regular_step(double lr, bool offers_model) {
 }
 
 Result<> ExchangeSession::set_local_steps(std::uint32_t steps) {
+  const auto turn = peers_->exclude_background();
   GOSSAMER_TRY(position_.require(SessionStage::training, "set_local_steps()"));
   if (steps == 0) return fail(Errc::invalid_argument, "the number of local steps must be at least 1");
   if (peers_->is_elastic())

@@ -86,25 +86,32 @@ void JobProgress::read_news() {
   if (!shares_work()) return;
   for (const PeerProgress& other : news) {
     if (loop_ && loop_->conflicts_with(other.loop)) has_conflict_ = true;
-    if (other.loops_differ) loops_differ_ = true;
-    if (other.first_collective) note_first_collective(*other.first_collective);
+    others_loops_.insert(other.loop);
+    adopt_findings(other);
   }
 }
 
-void JobProgress::note_first_collective(std::uint64_t step) {
-  first_collective_ = std::min(step, first_collective_.value_or(step));
+void JobProgress::adopt_findings(const PeerProgress& other) {
+  if (other.loops_differ) loops_differ_ = true;
+  if (other.first_collective && is_earliest_collective(*other.first_collective))
+    first_collective_ = other.first_collective;
 }
 
-// Also compares that loop with the records that have arrived before it began.
+bool JobProgress::is_earliest_collective(std::uint64_t step) const {
+  return !first_collective_ || step < *first_collective_;
+}
+
+// Also compares that loop with those that other peers have begun before this one.
 Result<> JobProgress::send_new_loop() {
   if (!has_new_loop_) return {};
-  ProgressTable& table = connection_.peer_progress();
-  for (const PeerProgress& other : table.records())
-    if (loop_->conflicts_with(other.loop)) has_conflict_ = true;
+  std::erase_if(others_loops_, [this](const LoopRange& other) { return other.end <= loop_->begin; });
+  for (const LoopRange& other : others_loops_)
+    if (loop_->conflicts_with(other)) has_conflict_ = true;
 
   const PeerId next = member_after_self(connection_.group());
   if (next == connection_.group().rank()) return {};
   has_new_loop_ = false;
+  ProgressTable& table = connection_.peer_progress();
   GOSSAMER_TRY(table.update([this](PeerProgress& own) { own.loop = *loop_; }));
   return table.send_to(next);
 }
@@ -181,9 +188,12 @@ Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
   has_fixed_steps_ = header.has_fixed_steps();
   own_first_collective_.reset();
   if (header.has_own_first_collective()) own_first_collective_ = header.own_first_collective();
-  // Announcements may have reached this peer after the member had sent its state.
-  if (header.loops_differ()) loops_differ_ = true;
-  if (header.has_first_collective()) note_first_collective(header.first_collective());
+  // What this peer has found in an earlier session may never have reached the members, so it must announce
+  // that again. But announcements to this session may have overtaken the state.
+  loops_differ_ = header.loops_differ();
+  first_collective_.reset();
+  if (header.has_first_collective()) first_collective_ = header.first_collective();
+  for (const PeerProgress& other : connection_.peer_progress().records()) adopt_findings(other);
   needs_update_ = false;
   iteration_.reset();
   return {};
@@ -239,7 +249,7 @@ void JobProgress::count_exact_step() {
 
 Result<> JobProgress::exchange_messages() {
   read_news();
-  if (own_first_collective_ && (!first_collective_ || *own_first_collective_ < *first_collective_)) {
+  if (own_first_collective_ && is_earliest_collective(*own_first_collective_)) {
     first_collective_ = own_first_collective_;
     ProgressTable& table = connection_.peer_progress();
     GOSSAMER_TRY(table.update([this](PeerProgress& own) { own.first_collective = first_collective_; }));

@@ -23,6 +23,7 @@
 #include <cstdint>
 #include <memory>
 #include <optional>
+#include <set>
 #include <string_view>
 
 #include "runtime/coordination/progress/progress_table.h"
@@ -110,7 +111,8 @@ class JobProgress final : public Protocol {
   void check_for_collective();
   void begin_loop(std::uint64_t end);
   void read_news();
-  void note_first_collective(std::uint64_t step);
+  void adopt_findings(const PeerProgress& other);
+  bool is_earliest_collective(std::uint64_t step) const;
   Result<> send_new_loop();
   Result<> compare_loops();
   void count_exact_step();
@@ -136,10 +138,11 @@ class JobProgress final : public Protocol {
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
   std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
 
-  std::optional<LoopRange> loop_;  // the latest one that had a total
-  bool has_new_loop_ = false;      // `loop_` has yet to be sent to the next member
-  bool has_conflict_ = false;      // this peer has seen a loop that conflicts with its own
-  bool loops_differ_ = false;      // any peer has announced that
+  std::optional<LoopRange> loop_;     // the latest one that had a total
+  std::set<LoopRange> others_loops_;  // those that may overlap a later loop of this peer
+  bool has_new_loop_ = false;         // `loop_` has yet to be sent to the next member
+  bool has_conflict_ = false;         // this peer has seen a loop that conflicts with its own
+  bool loops_differ_ = false;         // any peer has announced that
   bool has_warned_ = false;
 };
 

@@ -12,6 +12,7 @@
 // corrupt for a malformed message; those of Group::send().
 #pragma once
 
+#include <compare>
 #include <cstdint>
 #include <functional>
 #include <map>
@@ -30,7 +31,7 @@ struct LoopRange {
   std::uint64_t end = 0;
 
   bool conflicts_with(const LoopRange& other) const;
-  bool operator==(const LoopRange&) const = default;
+  auto operator<=>(const LoopRange&) const = default;
 };
 
 // The record of one peer. It covers that peer's current session.

@@ -24,7 +24,7 @@ from torch.utils.data import (
     IterableDataset,
     SubsetRandomSampler,
 )
-from transformers import TrainerCallback, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import gossamer
 from gossamer._runtime.launch import reserve_port
@@ -280,6 +280,72 @@ class Stream(IterableDataset):
 class SizedStream(Stream):
     def __len__(self):
         return len(SAMPLES)
+
+
+class TokenModel(torch.nn.Linear):
+    """Accepts the number of labels, as all models of Transformers do. Classifiers then ignore it."""
+
+    def __init__(self, divides):
+        super().__init__(1, 1)
+        self.divides = divides
+
+    def forward(self, tokens, labels=None, num_items_in_batch=None, **kwargs):
+        errors = (super().forward(tokens[..., None])[..., 0] - 1).square() * (tokens > 0)
+        loss = errors.sum() / num_items_in_batch if self.divides else errors.mean()
+        return {"loss": loss, "errors": errors}
+
+
+def divide_errors(outputs, labels, num_items_in_batch):
+    return outputs["errors"].sum() / num_items_in_batch
+
+
+def fit_tokens(base, divides=False, loss=None, factor=None, options=None, **settings):
+    """Returns the trained weights. With `factor`, a subclass computes and multiplies the loss."""
+
+    class Subclass(base):
+        def compute_loss(self, model, inputs, num_items_in_batch):
+            return model(**inputs, num_items_in_batch=num_items_in_batch)["loss"] * factor(self)
+
+    rows = [torch.tensor([n / 4] * n + [0] * (4 - n)) for n in [1, 4, 2, 2, 3, 1, 4, 4] * 3]
+    data = [{"tokens": row, "labels": torch.where(row > 0, 1, -100)} for row in rows]
+    options = {"optim": "sgd", "learning_rate": 0.05, "max_grad_norm": 0, **(options or {})}
+    options |= {"per_device_train_batch_size": 2, "max_steps": 3, "save_strategy": "no", "logging_steps": 1}
+    arguments = TrainingArguments("out", use_cpu=True, disable_tqdm=True, **options)
+    torch.manual_seed(0)
+    model = TokenModel(divides)
+    trainer_class = Subclass if factor else base
+    trainer_class(model, arguments, train_dataset=data, compute_loss_func=loss, **settings).train()
+    return [model.weight.item(), model.bias.item()]
+
+
+LOSSES = {
+    "ignores the count": {},
+    "divides by the count": {"divides": True},
+    "accumulates": {"options": {"gradient_accumulation_steps": 2}},
+    "accumulates and divides": {"divides": True, "options": {"gradient_accumulation_steps": 2}},
+    "has its own count": {"divides": True, "options": {"average_tokens_across_devices": False}},
+    "function that divides": {"loss": divide_errors},
+    "function that does not": {"loss": lambda outputs, labels, num_items_in_batch: outputs["loss"]},
+    "subclass with a mean": {"factor": lambda trainer: 1},
+    "subclass without a factor": {"divides": True, "factor": lambda trainer: 1},
+    "subclass with num_processes": {"divides": True, "factor": lambda own: own.accelerator.num_processes},
+    "subclass with world_size": {"divides": True, "factor": lambda trainer: trainer.args.world_size},
+}
+
+
+def test_members_scale_each_kind_of_loss_as_ddp_does(tmp_path, monkeypatch):
+    def fit_all(base, **settings):
+        return {name: fit_tokens(base, **arguments, **settings) for name, arguments in LOSSES.items()}
+
+    def as_member():
+        results = {}
+        run_member(lambda _: results.update(fit_all(GossipTrainer, gossip={})), {})
+        return results
+
+    monkeypatch.chdir(tmp_path)
+    expected = launch(lambda: fit_all(Trainer), 2)[0]
+    for actual in launch(as_member, 2):
+        assert actual == {name: pytest.approx(weights, abs=1e-6) for name, weights in expected.items()}
 
 
 def batches_by_member():

@@ -1,6 +1,7 @@
 """Decentralized training with the Hugging Face ``Trainer``."""
 
 import contextlib
+import copy
 import functools
 import json
 import math
@@ -31,6 +32,7 @@ from ._common import (
     pretrained_name,
     sharding_remedy,
     training_passes,
+    wrapping,
 )
 from ._dealing import deal, read_as_member, warn_about_split_batches
 from ._dealt_epochs import DealtEpochs, data_seed, reject_position, save_position, saved_position
@@ -156,7 +158,8 @@ class GossipTrainer(Trainer):
         callback = _RunCallback(self, resume_from_checkpoint)
         self.callback_handler.callbacks.insert(0, callback)  # the others then see the final average
         try:
-            return super().train(resume_from_checkpoint, trial, *args, **kwargs)
+            with wrapping(self, "training_step", self._step_as_part_of_job):  # also that of a subclass
+                return super().train(resume_from_checkpoint, trial, *args, **kwargs)
         except BaseException as error:
             if self.gossip:
                 self.gossip.abort_and_save(error, self._save_alone)
@@ -225,13 +228,37 @@ class GossipTrainer(Trainer):
             self.args.average_tokens_across_devices = True
         if count is None:
             return batches, None
-        # Trainer multiplies the loss by the size of its process group, which covers only one member.
         count = torch.as_tensor(count)
         # The estimate uses the others' counts from earlier steps, which an epoch's short last step lacks.
         micro_batches = self._balanced.mean_of_job if self._balanced else len(batches)
         part_of_step = micro_batches / self.args.gradient_accumulation_steps
         estimate = gossip.estimate_mean(count.sum() / part_of_step, "labels") * part_of_step
-        return batches, self._token_loss.begin_step(count, estimate, self.accelerator.num_processes)
+        return batches, self._token_loss.begin_step(count, estimate, self._processes_of_job())
+
+    def _processes_of_job(self) -> int:
+        """Returns DDP's number of processes. It is the same on all members, whichever of them are present."""
+        # With DataParallel, the Trainer multiplies the loss by the member's number of GPUs instead.
+        if self.gossip and self.gossip.standalone and self.args.n_gpu <= 1:
+            return self.gossip.shares.processes
+        return self.accelerator.num_processes
+
+    def _step_as_part_of_job(self, training_step: Callable[..., Tensor], *args: Any, **kwargs: Any) -> Tensor:
+        """Shows the job's number of processes to a loss that receives the job's number of labels.
+
+        The Trainer multiplies such a loss by the former, even if the model ignores the latter. The size of a
+        standalone member's own process group would make the gradient depend on the launch.
+        """
+        if not (self.gossip and self.gossip.standalone and self._token_loss.measures):
+            return training_step(*args, **kwargs)
+        processes = self._processes_of_job()
+        with contextlib.ExitStack() as cleanup:
+            for owner, name in (self.accelerator, "state"), (self.args, "distributed_state"):
+                state = getattr(owner, name)
+                cleanup.callback(setattr, owner, name, state)
+                state = copy.copy(state)  # Accelerate's collectives need the original, which is a singleton
+                state.num_processes = processes
+                setattr(owner, name, state)
+            return training_step(*args, **kwargs)
 
     def training_step(self, *args: Any, **kwargs: Any) -> Tensor:
         """Runs one forward and backward pass. Only the last pass of a step reduces gradients."""

@@ -348,6 +348,17 @@ def test_members_scale_each_kind_of_loss_as_ddp_does(tmp_path, monkeypatch):
         assert actual == {name: pytest.approx(weights, abs=1e-6) for name, weights in expected.items()}
 
 
+@pytest.mark.parametrize(("mode", "divides"), [("elastic", True), ("elastic", False), ("fixed", True)])
+def test_elastic_trainer_says_once_that_it_estimates_the_tokens(mode, divides, tmp_path, monkeypatch, caplog):
+    def as_member():
+        settings = {"membership": {"mode": mode}, "checkpoint_dir": "checkpoints"}
+        run_member(lambda _: fit_tokens(GossipTrainer, divides, gossip=settings), {})
+        return caplog.text.count("estimated number of tokens")
+
+    monkeypatch.chdir(tmp_path)
+    assert launch(as_member, 2) == [mode == "elastic" and divides, 0]
+
+
 def batches_by_member():
     """Returns the training batches in the log, and deletes it."""
     records = [json.loads(line) for line in Path("log.jsonl").read_text().splitlines()]

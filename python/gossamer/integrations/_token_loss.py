@@ -13,10 +13,14 @@ class TokenLoss:
 
     Args:
         keeps_steps: Whether ``take()`` will be called.
+
+    Attributes:
+        has_divided: Whether ``measure()`` has seen a loss that depends on the divisor.
     """
 
     def __init__(self, keeps_steps: bool) -> None:
         self._keeps_steps = keeps_steps
+        self.has_divided = False
         # Of the current step: the divisor that the model receives, the estimated mean, and the own count.
         self._current: tuple[Tensor, Tensor, Tensor] | None = None
         self._steps: list[Tensor] = []  # for each step, the summed loss and the number of labels
@@ -54,6 +58,7 @@ class TokenLoss:
         gradient, divisor.grad = divisor.grad, None
         if gradient is None:  # the model ignores the count
             return loss
+        self.has_divided = True
         divided = -(divisor.detach() * gradient).sum() / backward_scale
         # A step with an overflow says nothing about the loss, which then stays as it is.
         divided = divided.nan_to_num(0, 0, 0)

@@ -271,10 +271,23 @@ class GossipTrainer(Trainer):
                 loss = super().training_step(*args, **kwargs)
                 if self.gossip:  # a subclass may leave all passes to compute_loss()
                     self.gossip.backward_hooks.end_merged_pass()
+        had_divided = self._token_loss.has_divided
         loss = self._token_loss.measure(loss, self._backward_scale(loss))
+        if self._token_loss.has_divided and not had_divided:
+            self._warn_about_inexact_labels()
         if self.gossip and self.gossip.active and not self._balanced:  # which logs whole steps
             self.gossip.log(loss.detach().mean() * self.current_gradient_accumulation_steps)
         return loss
+
+    def _warn_about_inexact_labels(self) -> None:
+        """Steps that average the gradients are otherwise DDP's. Gossip steps make no such promise."""
+        gossip = self.gossip
+        if gossip and gossip.elastic and gossip.num_nodes > 1 and not gossip.estimates_statistics:
+            gossip.shares.warn_in_main_process(
+                "an elastic run divides the loss by an estimated number of tokens, so even the steps that "
+                "average the gradients differ from DDP's if that number varies between batches; to "
+                "reproduce DDP in them, use fixed membership"
+            )
 
     def _backward_scale(self, loss: Tensor) -> Tensor | float:
         """Returns the factor by which ``Accelerator.backward()`` multiplies the loss."""

@@ -283,7 +283,7 @@ class Dealer:
             self._shares.warn_in_main_process(
                 f"step {self._shares.step}: the job has skipped at least "
                 f"{items * self.order.samples_per_item} samples, which were dealt to peer {peer} while it "
-                "was absent"
+                "was absent; this count excludes those that were reported earlier"
             )
         self._skipped.clear()
 

@@ -83,8 +83,8 @@ def _check_samples(name: str, samples: Any) -> None:
     is_pair = isinstance(samples, tuple | list) and len(samples) == 2
     if not is_pair or not all(isinstance(each, torch.Tensor) and each.ndim > 0 for each in samples):
         raise ConfigError(
-            f"{name} must be a pair of tensors, the inputs and the targets; for data that does not fit into "
-            "tensors, write a training function instead of a task"
+            f"{name} must be a pair of tensors, the inputs and the targets; convert NumPy arrays with "
+            "torch.from_numpy(), and write a training function only for data that does not fit into tensors"
         )
     inputs, targets = samples
     if len(inputs) != len(targets) or len(inputs) == 0:

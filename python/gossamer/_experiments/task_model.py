@@ -243,13 +243,13 @@ class TaskModel:
                 torch.autograd.grad(loss, trainable, allow_unused=True)
         except Exception as own_error:
             raise Error(
-                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}\n"
-                "a peer with fewer samples than trainer.batch_size has smaller batches; the partitions `iid` "
-                "and `equal-dirichlet` give all peers equally many"
+                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
             ) from own_error
+        remedy = _USE_FUNCTION
+        if _are_labels(targets[0]) and targets.dtype != torch.int64:  # batched losses accept fewer types
+            remedy = f"if the labels' type {targets.dtype} is the cause, use labels.long(), or else {remedy}"
         raise ConfigError(
-            f"torch.vmap cannot run the task for {len(inputs)} peers at once; {_USE_FUNCTION}\n"
-            f"{_describe(error)}"
+            f"torch.vmap cannot run the task for {len(inputs)} peers at once; {remedy}\n{_describe(error)}"
         ) from error
 
     @contextlib.contextmanager

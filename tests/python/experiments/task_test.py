@@ -821,6 +821,12 @@ def test_invalid_label_of_any_peer_is_not_blamed_on_vmap(peer):
         gossamer.simulate(task_of(mlp(), train=(TRAIN[0], labels)), 3, trainer={"batch_size": 32}, **D_PSGD)
 
 
+def test_error_of_plain_pytorch_gets_no_remedy():
+    with pytest.raises(gossamer.Error, match="same dtype") as caught:
+        gossamer.simulate(task_of(mlp(), train=(TRAIN[0].double(), TRAIN[1])), **D_PSGD)
+    assert str(caught.value).endswith(str(caught.value.__cause__))
+
+
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
 @pytest.mark.parametrize(
     "settings, message",
@@ -850,6 +856,8 @@ def test_settings_that_do_not_suit_a_task(settings, message, start):
         ({"loss": nn.CrossEntropyLoss}, "must be a function"),
         ({"loss": nn.CrossEntropyLoss(reduction="none")}, "as a scalar tensor"),
         ({"train": torch.utils.data.TensorDataset(*TRAIN)}, "pair of tensors"),
+        ({"train": [tensor.numpy() for tensor in TRAIN]}, "torch.from_numpy"),
+        ({"train": (TRAIN[0], TRAIN[1].byte())}, "use labels.long"),
         ({"test": (TEST[0], TRAIN[1])}, "30 inputs and 96 targets"),
         ({"train": samples(3, 1)}, "too few for 4 peers"),
     ],

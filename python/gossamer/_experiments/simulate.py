@@ -332,7 +332,7 @@ class _Simulation:
             for process in processes:
                 ranks[process.location or "the end of the function"].append(process.core.rank)
             places = (f"\n  peers {', '.join(map(str, group))} at {where}" for where, group in ranks.items())
-            remedy = "check that all peers make the same collective calls"
+            remedy = "a receive() needs another peer's send(), and a collective the same call on all peers"
             raise use_peer_names(Error(f"{self._error}; {remedy}{''.join(places)}"), names)
         if isinstance(self._error, Error):
             raise use_peer_names(self._error, names)

@@ -241,7 +241,7 @@ def test_finish_delivers_and_ends_the_waits(start):
 
 
 def test_waiting_for_each_other_is_a_deadlock():
-    with raises("deadlock"):
+    with raises("deadlock", "needs another peer's send()"):
         run(lambda gossip: gossip.receive(math.inf))
 
 

@@ -1019,6 +1019,25 @@ def read_in_steps(model, data, total, reads=None):
 
 
 @pytest.mark.long
+def test_members_reject_an_iterator_for_each_micro_batch(tmp_path, monkeypatch):
+    def train(model):
+        accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
+        model, optimizer = accelerator.prepare(model, model.optimizer)
+        loader = accelerator.prepare_training_data(DataLoader(range(64), shuffle=True))
+        for _ in accelerator.gossip.steps(1):
+            for _ in range(2):
+                next(iter(loader))
+                accelerator.backward(model.linear(torch.ones(1)).sum())
+            optimizer.step()
+            optimizer.zero_grad()
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(gossamer.Error, match="from one iterator"):
+        launch(run_member, 2, train, {})
+
+
+@pytest.mark.long
 def test_warns_if_members_read_more_batches_than_they_declare(tmp_path, monkeypatch):
     def train(model):
         if any("at 3 batches per step" in text for text in read_in_steps(model, range(64), 5, reads=3)):

@@ -321,6 +321,51 @@ def test_accelerate_shuffles_anew_after_an_epoch_that_ends_early(steps):
     assert len(set(samples)) == len(samples)
 
 
+def train_on_new_iterators(settings, is_declared, per_batch):
+    accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=settings)
+    module = Model()
+    module.step = lambda: accelerator.gossip.step
+    model, optimizer, loader = accelerator.prepare(
+        module, torch.optim.SGD(module.parameters(), LR), DataLoader(DATA, BATCH, shuffle=True)
+    )
+    if is_declared:
+        accelerator.prepare_training_data(loader)
+    for _ in accelerator.gossip.steps(3):
+        count = accelerator.gossip.micro_batches
+        if per_batch:
+            batches = (next(iter(loader)) for _ in range(count))
+        else:
+            batches = itertools.islice(loader, count)
+        for batch in list(batches) if is_declared and not per_batch else batches:
+            with accelerator.accumulate(model):
+                accelerator.backward(model(**batch)["loss"])
+                optimizer.step()
+                optimizer.zero_grad()
+    accelerator.end_training()
+
+
+NEW_ITERATORS = {
+    "declared": ({"algorithm": "all-reduce", "balance": [3, 1]}, True),
+    "undeclared": ({"algorithm": "all-reduce", "balance": [3, 1]}, False),
+}
+
+
+@pytest.mark.long_except("declared")
+@pytest.mark.parametrize("kind", NEW_ITERATORS)
+def test_accelerate_gives_each_steps_iterator_other_batches(kind):
+    launch(lambda: train_on_new_iterators(*NEW_ITERATORS[kind], per_batch=False))
+    samples = [frozenset(itertools.chain(*batches)) for batches in combined_steps()]
+    assert [len(of_step) for of_step in samples] == [4 * BATCH] * 3
+    assert len(set(samples)) == len(samples)
+
+
+@pytest.mark.long_except("declared")
+@pytest.mark.parametrize("kind", NEW_ITERATORS)
+def test_accelerate_rejects_an_iterator_for_each_micro_batch(kind):
+    with pytest.raises(gossamer.Error, match="from one iterator"):
+        launch(lambda: train_on_new_iterators(*NEW_ITERATORS[kind], per_batch=True))
+
+
 @pytest.mark.long_except("gathering")
 @pytest.mark.parametrize("loop", ["gathering", "skipping", "reading ahead", "counting"])
 def test_accelerate_rejects_a_loop_that_assumes_equal_counts(loop):

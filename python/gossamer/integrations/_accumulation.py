@@ -33,6 +33,15 @@ class _Window:
         return self.is_last and max(self.begun, 1) >= self.size
 
 
+@dataclasses.dataclass(frozen=True)
+class _PassStart:
+    """The epoch of a pass, and the steps and backward passes that this process had taken before it."""
+
+    epoch: int
+    steps: int
+    backward_passes: int
+
+
 class PreparedLoader(DataLoaderShard):
     """What ``prepare()`` returns. It is Accelerate's loader until the run deals its dataset out.
 
@@ -55,6 +64,8 @@ class PreparedLoader(DataLoaderShard):
     dealt: FrameworkGossip.DealtLoader | None = None
     told_length: int | None = None
     is_declared = has_trained = has_served_one = False
+    _abandoned: _PassStart | None = None  # the last pass, if the script has left it within its first step
+    _open_passes = 0
 
     @classmethod
     def replacing(cls, loader: DataLoaderShard, seed: int) -> "PreparedLoader":
@@ -73,9 +84,43 @@ class PreparedLoader(DataLoaderShard):
         gossip = self.windows and self.windows.gossip
         if not (self.windows and gossip and gossip.active and self.dealt is not None):
             return super().__iter__()
-        if gossip.standalone:
-            return self.dealt.dealer.checking_pace(self.windows.follow_steps(self.dealt))
-        return self._balanced_pass(self.windows, gossip, self.dealt)
+        return self._dealt_pass(self.windows, gossip, self.dealt)
+
+    def _dealt_pass(
+        self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: FrameworkGossip.DealtLoader
+    ) -> Iterator[Any]:
+        self._follow_abandoned_pass(windows, gossip)
+        start = _PassStart(self.iteration, gossip.shares.steps_of_process, windows.backward_passes)
+        self._open_passes += 1
+        try:
+            if gossip.standalone:
+                yield from dealt.dealer.checking_pace(windows.follow_steps(dealt))
+            else:
+                yield from self._balanced_pass(windows, gossip, dealt)
+        except GeneratorExit:
+            # A look at the data during another pass, perhaps by one process, must not change the order.
+            if self._open_passes == 1 and gossip.shares.steps_of_process == start.steps:
+                self._abandoned = start
+            raise
+        finally:
+            self._open_passes -= 1
+
+    def _follow_abandoned_pass(self, windows: "AccumulationWindows", gossip: FrameworkGossip) -> None:
+        """Keeps a pass from repeating the batches of one that was left early, as in ``next(iter(loader))``.
+
+        Only now is it known whether the script has trained on those, or has just looked at them.
+        """
+        abandoned, self._abandoned = self._abandoned, None
+        if abandoned is None:
+            return
+        if abandoned.steps != gossip.shares.steps_of_process:
+            if not gossip.standalone:  # whose position follows from the step
+                self.iteration = max(self.iteration, abandoned.epoch + 1)
+        elif abandoned.backward_passes != windows.backward_passes and (self.has_trained or gossip.standalone):
+            raise ConfigError(
+                "the script has begun another pass over its training data within one step, which would "
+                "repeat that step's first batches; take all batches of a step from one iterator"
+            )
 
     def _balanced_pass(
         self, windows: "AccumulationWindows", gossip: FrameworkGossip, dealt: FrameworkGossip.DealtLoader
@@ -125,11 +170,13 @@ class AccumulationWindows:
 
     Attributes:
         gossip: The handle of the latest run.
+        backward_passes: The number of calls of ``Accelerator.backward()``.
     """
 
     def __init__(self, accelerator: Accelerator) -> None:
         self._accelerator = accelerator
         self.gossip: FrameworkGossip | None = None
+        self.backward_passes = 0
 
     def epochs(
         self,

@@ -361,6 +361,7 @@ class GossipAccelerator(Accelerator):
             if not self._has_trained and isinstance(loader, DataLoader):  # only now is its purpose known
                 gossip.declare_data(loader, self.gradient_accumulation_steps)
             self._has_trained = True
+            self._windows.backward_passes += 1
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)
             if gossip.balanced:

@@ -32,10 +32,11 @@ void bind_job(nb::class_<PythonProgress>& type) {
       "Describes the training data of the whole job.");
   type.def(
       "set_loop_data",
-      [](PythonProgress& self, Count samples, Count size, std::uint64_t count) {
-        self.worker().job().set_loop_data({samples, size, count});
+      [](PythonProgress& self, Count samples, Count size, std::uint64_t count,
+         std::optional<std::string> order) {
+        self.worker().job().set_loop_data({samples, size, count, std::move(order)});
       },
-      "shared_samples"_a.none(), "micro_batch_size"_a.none(), "micro_batches"_a,
+      "shared_samples"_a.none(), "micro_batch_size"_a.none(), "micro_batches"_a, "order"_a.none(),
       "Describes the training data of the next loop.");
 }
 

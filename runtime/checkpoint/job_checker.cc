@@ -22,9 +22,11 @@ constexpr std::string_view kJobTopic = "job";
 constexpr std::string_view kSharedSamplesFact = "the length of the shared dataset";
 constexpr std::string_view kMicroBatchSizeFact = "the micro-batch size";
 constexpr std::string_view kMicroBatchesFact = "the number of micro-batches per step";
+constexpr std::string_view kOrderFact = "the sampler";
 
 bool may_change_on_resume(std::string_view name) {
-  return name == "steps" || name == "epochs" || name == kMicroBatchSizeFact || name == kMicroBatchesFact;
+  return name == "steps" || name == "epochs" || name == kMicroBatchSizeFact || name == kMicroBatchesFact ||
+         name == kOrderFact;
 }
 
 std::string_view compared_part(std::string_view value) {
@@ -130,6 +132,7 @@ JobFacts JobChecker::facts_of(const DataShape& shape) const {
   JobFacts facts;
   facts.emplace(kMicroBatchesFact, std::to_string(shape.micro_batches));
   if (shape.shared_samples) facts.emplace(kSharedSamplesFact, std::to_string(*shape.shared_samples));
+  if (shape.order) facts.emplace(kOrderFact, *shape.order);
   if (!shape.micro_batch_size) return facts;
   facts.emplace(kMicroBatchSizeFact, std::to_string(*shape.micro_batch_size));
   // A job that resumes with more or fewer processes has to change either their batches or the global one.

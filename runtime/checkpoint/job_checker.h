@@ -12,7 +12,8 @@
 //     joining peer gets one with the training state. Nobody waits for an announcement. A majority could not
 //     overrule the aggregator, because all peers have started from its weights.
 //   - The checkpoint that it has resumed, unless checkpoint.accept_changed_job is set. The length of the job
-//     may change, and so may the division of a step's samples into micro-batches.
+//     may change, and so may the division of a step's samples into micro-batches. So may DataShape::order,
+//     because the loop knows whether it resumes within an epoch.
 //
 // A program may have several loops with different data, so a loop is compared only with the same loop of
 // another process. If the machines are started separately, as in an elastic or invited job, its total must be
@@ -47,6 +48,7 @@ struct DataShape {
   std::optional<std::uint64_t> shared_samples = {};    // the length of a dataset that the peers divide
   std::optional<std::uint64_t> micro_batch_size = {};  // samples in one forward pass
   std::uint64_t micro_batches = 1;                     // in one step; with `balance`, the nominal count
+  std::optional<std::string> order = {};               // what decides the order of the shared samples
 };
 
 class JobChecker {

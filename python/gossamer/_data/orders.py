@@ -89,6 +89,11 @@ class SampleOrder:
     def describe(self) -> list[Any]:
         return [len(self.sampler.dataset), self.sampler.shuffle, self.sampler.seed]
 
+    def describe_options(self) -> str:
+        """Returns the options that all processes need in common, so that their shares add up to an epoch."""
+        order = f"seed {self.sampler.seed}" if self.sampler.shuffle else "not shuffled"
+        return f"{order}, drop_last={bool(self.sampler.drop_last)} ({bool(self.drop_last)} in the loader)"
+
     def set_epoch(self, epoch: int) -> None:
         self.sampler.set_epoch(epoch)
 

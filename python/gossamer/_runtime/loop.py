@@ -321,10 +321,10 @@ class ExplicitLoop:
             return self._checkpointer.continues_loop(completed, min(total, sys.maxsize), unit)
 
     def declare_data(
-        self, shared_samples: int | None, micro_batch_size: int | None, micro_batches: int
+        self, shared_samples: int | None, micro_batch_size: int | None, micro_batches: int, order: str | None
     ) -> None:
         """Describes the data of the next loop, for ``continues()`` to compare."""
-        self._progress.set_loop_data(shared_samples, micro_batch_size, micro_batches)
+        self._progress.set_loop_data(shared_samples, micro_batch_size, micro_batches, order)
 
     def end(self, completed: int, total: int, unit: str) -> None:
         """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``."""

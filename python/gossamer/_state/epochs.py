@@ -7,6 +7,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from .._comm.serialization import check_counts
+from .._core import has_foreign_members
 from .._data.dealt import Dealer, DealtLoader, Position, StepSampler
 from .._data.loaders import (
     RandomStart,
@@ -292,7 +293,15 @@ class Epochs:
         is_dealt_to_all = self._dealt is not None and self._dealt.dealer.spans_job
         is_shared = is_dealt_to_all or shares_dataset(self._own.loader, self._shares.processes)
         if is_shared or self._elastic:
-            loop.declare_data(samples if is_shared else None, batch_size, self._nominal)
+            order = self._compared_order() if is_shared else None
+            loop.declare_data(samples if is_shared else None, batch_size, self._nominal, order)
+
+    def _compared_order(self) -> str | None:
+        """Returns the options of the script's DistributedSampler, unless they may differ as under DDP."""
+        if not (self._elastic or has_foreign_members() or self._shares.balanced):
+            return None
+        order = sample_order_of(self._loader)  # None if an integration deals, with a seed that all agree on
+        return order.describe_options() if order else None
 
     @property
     def _spans_passes(self) -> bool:

@@ -67,4 +67,9 @@ class DealtSampler(StepSampler):
         super().__init__(Dealer(order, gossip._state.shares, nominal))
         with gossip._comm.guard(recoverable=False):
             gossip._peer.progress.declare_data(len(dataset), batch_size, nominal)
-        gossip._state.shares.declare_job({"the order of the data": f"seed {seed}" if shuffle else "fixed"})
+        gossip._state.shares.declare_job(
+            {
+                "the order of the data": f"seed {seed}" if shuffle else "fixed",
+                "the sampler's drop_last": str(bool(drop_last)),
+            }
+        )

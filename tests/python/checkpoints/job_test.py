@@ -30,6 +30,8 @@ DIFFERENCES = {
     "batch": ({}, {"batch": 4}, "is '4' here, but '2'"),
     "accumulation": ({}, {"group": 3}, "is '6' here, but '2'"),
     "more epochs": ({}, {"epochs": 9}, "epochs is '9' here, but '2'"),
+    "seed": ({}, {"order": {"seed": 1}}, "the sampler is 'seed 1, "),
+    "drop_last": ({}, {"order": {"drop_last": True}}, "the sampler is 'seed 0, drop_last=True"),
 }
 
 
@@ -38,7 +40,7 @@ def directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def train(samples=48, batch=2, group=1, epochs=2, datasets=None, stop_at=None, **settings):
+def train(samples=48, batch=2, group=1, epochs=2, datasets=None, stop_at=None, order=None, **settings):
     """Runs one loop for each pair of samples and epochs. Returns the steps that this process has taken."""
     model = mlp(device="cpu")
     optimizer = sgd(model)
@@ -48,7 +50,7 @@ def train(samples=48, batch=2, group=1, epochs=2, datasets=None, stop_at=None, *
         gossamer.join(model, optimizer, out="out", exact_steps=2, **settings) as gossip,
     ):
         for length, total in datasets or [(samples, epochs)]:
-            sampler = DistributedSampler(range(length), gossip.world_size, gossip.rank)
+            sampler = DistributedSampler(range(length), gossip.world_size, gossip.rank, **order or {})
             loader = DataLoader(range(length), batch, sampler=sampler)
             for _, lists in gossip.epochs(loader, total, batches_per_step=group):
                 for batches in lists:
@@ -71,7 +73,7 @@ def refusal_or(function, **arguments):
         return str(error)
 
 
-@pytest.mark.long_except("samples-auto", "more epochs-ad-psgd", "text-choco-sgd")
+@pytest.mark.long_except("samples-auto", "more epochs-ad-psgd", "text-choco-sgd", "seed-auto")
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
 @pytest.mark.parametrize("difference", DIFFERENCES)
 def test_members_train_on_without_a_machine_that_differs(difference, algorithm):
@@ -210,6 +212,11 @@ def test_resume_may_change_the_length_and_the_division_of_a_step():
     launch(lambda: train(batch=4, job={"steps": 12, "text": "here sha256:ab"}), 2)
     job = {"steps": 18, "text": "there sha256:ab", "added": 1}
     assert launch(lambda: train(batch=2, group=2, epochs=3, job=job), 2)[0] == list(range(12, 18))
+
+
+def test_members_may_resume_a_new_epoch_with_another_seed():
+    launch(lambda: train(epochs=1, **ELASTIC), 2)
+    assert launch(lambda: train(order={"seed": 1}, **ELASTIC), 2)[0] == list(range(12, 24))
 
 
 def read_sampler(total, batch=2, group=2, seed=0, **settings):

@@ -38,6 +38,22 @@ void bind_job(nb::class_<PythonProgress>& type) {
       },
       "shared_samples"_a.none(), "micro_batch_size"_a.none(), "micro_batches"_a, "order"_a.none(),
       "Describes the training data of the next loop.");
+  type.def(
+      "describe_job",
+      [](PythonProgress& self) {
+        const JobDescription job = self.owner.describe_job();
+        return std::tuple(job.facts, job.loop.unit, job.loop.total, job.loop.data);
+      },
+      "Returns what a checkpoint records of the job, in the order of the arguments of ``resume_job()``.");
+  type.def(
+      "resume_job",
+      [](PythonProgress& self, const JobFacts& facts, const std::string& unit, std::uint64_t total,
+         const JobFacts& data, const std::string& source) {
+        const JobDescription saved{facts, {.unit = unit, .total = total, .data = data}};
+        return self.owner.call([&](Worker& worker) { return worker.job().resume(saved, source); });
+      },
+      "facts"_a, "loop_unit"_a, "loop_total"_a, "loop_data"_a, "source"_a,
+      "Compares the job, and whatever it declares later, with the record of a framework's checkpoint.");
 }
 
 }  // namespace

@@ -14,6 +14,7 @@
 
 #include "python/binding.h"
 #include "python/python_state.h"
+#include "runtime/checkpoint/job_checker.h"
 #include "runtime/worker/jobs/script.h"
 
 namespace gossamer {
@@ -96,6 +97,8 @@ class PythonWorker {
     Worker& target = busy_ ? *script_->worker : worker();
     return target.extend_hang_timeout(extension);
   }
+  // A framework saves its checkpoints also in a signal handler, and after close().
+  JobDescription describe_job() const { return script_ ? script_->worker->job().describe() : closed_job_; }
   PythonState& state() { return state_; }
   // Makes calls that block run `monitor` twice per second, except in simulations. It may receive messages.
   void set_monitor(nb::object monitor) { monitor_ = std::move(monitor); }
@@ -132,6 +135,7 @@ class PythonWorker {
   void close(std::string reason) {
     script();
     closed_reason_ = std::move(reason);
+    closed_job_ = describe_job();
     auto closing = std::move(script_);
     {
       const nb::gil_scoped_release release;
@@ -154,6 +158,7 @@ class PythonWorker {
   const unsigned fork_depth_ = fork_depth();
   bool busy_ = false;  // protected by the GIL
   std::string closed_reason_;
+  JobDescription closed_job_;
   nb::object local_all_gather_;
   nb::object monitor_;
   std::chrono::steady_clock::time_point next_monitor_call_;

@@ -46,6 +46,7 @@ class Script:
     barrier: object = None  # unlike a collective, it cannot fail when a rank exits
     saves_metrics: bool = False
     checkpoint: str | None = None  # that the Trainer script names
+    samples: int = len(DATA)  # of a sampled dataset
 
     def stops(self, step):
         return self.event == ("early", step)
@@ -120,7 +121,7 @@ def with_trainer(script, model, settings):
     trainer = GossipTrainer(
         model,
         arguments,
-        train_dataset=Stream(DATA) if script.loader == "stream" else DATA,
+        train_dataset=Stream(DATA) if script.loader == "stream" else DATA[: script.samples],
         eval_dataset=DATA[:2],
         optimizers=(model.configure_optimizers(), None),
         callbacks=[Stopper],
@@ -135,7 +136,7 @@ def with_trainer(script, model, settings):
 def make_loader(script):
     """The framework divides a sampled dataset between the ranks. The other loaders read their own shards."""
     if script.loader == "sampled":
-        return DataLoader(DATA, BATCH, shuffle=True)
+        return DataLoader(DATA[: script.samples], BATCH, shuffle=True)
     shard = DATA[rank() :: 2]
     return DataLoader(Stream(shard), BATCH) if script.loader == "stream" else StatefulDataLoader(shard, BATCH)
 
@@ -325,6 +326,81 @@ def test_job_that_names_its_checkpoint_keeps_the_earlier_metrics(spell, step):
     batches, _ = run(with_trainer, Script(2, settings=settings, checkpoint=spell(f"job/checkpoint-{step}")))
     assert len(batches[0]) == 2 * EPOCH_STEPS - step
     assert Path("report/attempt-1/peer-0.jsonl").read_text() == metrics
+
+
+def with_saved_state(script, model, settings):
+    """Accelerate with its own checkpoints. It trains one more epoch."""
+    accelerator = GossipAccelerator(cpu=True, gossip=settings)
+    model, optimizer, loader = accelerator.prepare(model, model.configure_optimizers(), make_loader(script))
+    if Path("job").exists():
+        accelerator.load_state("job")
+    for batch in loader:
+        accelerator.backward(model(**batch)["loss"])
+        optimizer.step()
+        optimizer.zero_grad()
+    accelerator.save_state("job")
+    accelerator.end_training()
+
+
+WITHOUT_PEER_STATE = {
+    "all-reduce": {"algorithm": "all-reduce", "exact_steps": None},
+    "omitted": {"save_peer_state": False},
+}
+
+
+@pytest.mark.long_except("with_trainer-all-reduce", "with_lightning-omitted", "with_saved_state-all-reduce")
+@pytest.mark.parametrize("kind", WITHOUT_PEER_STATE)
+@pytest.mark.parametrize("front_end", [with_trainer, with_lightning, with_saved_state])
+def test_checkpoint_without_peer_state_refuses_another_job(front_end, kind):
+    def resume(epochs, text, samples=12, **settings):
+        settings = {**WITHOUT_PEER_STATE[kind], "job": {"text": text}, **settings}
+        return run(front_end, Script(epochs, settings=settings, samples=samples))[0][0]
+
+    resume(1, "a", len(DATA))
+    with pytest.raises(gossamer.Error, match="text is 'b' here, but 'a'.*accept_changed_job"):
+        resume(2, "b", len(DATA))
+    with pytest.raises(gossamer.Error, match="dataset is '12' here, but '16'.*accept_changed_job"):
+        resume(1, "a")  # although the job is complete
+    assert resume(2, "b", **{"checkpoint.accept_changed_job": True})
+    assert resume(3, "b")  # the checkpoints now have the new job
+
+
+@pytest.mark.long_except("with_trainer")
+@pytest.mark.parametrize("front_end", [with_trainer, with_lightning])
+def test_checkpoint_of_a_survivor_refuses_another_job(front_end):
+    with pytest.raises(gossamer.Error):
+        run(front_end, Script(event=("kill", 2), settings={"job": {"text": "a"}}))
+    with pytest.raises(gossamer.Error, match="gossamer-survivors.*text is 'b' here, but 'a'"):
+        run(front_end, Script(settings={"job": {"text": "b"}}))
+
+
+def test_damaged_job_record_is_refused_and_a_missing_one_is_not():
+    def load(record):
+        accelerator = GossipAccelerator(cpu=True, gossip={"job": {"text": "b"}})
+        accelerator.prepare(torch.nn.Linear(1, 1))
+        if record is None:
+            path.unlink()
+        else:
+            path.write_bytes(record)
+        accelerator.load_state("state")
+        accelerator.end_training()
+
+    def check():
+        accelerator = GossipAccelerator(cpu=True, gossip={"job": {"text": "a"}})
+        accelerator.prepare(torch.nn.Linear(1, 1))
+        accelerator.end_training()
+        accelerator.save_state("state")
+        intact = path.read_bytes()
+        with pytest.raises(gossamer.ConfigError, match="text is 'b' here, but 'a'"):
+            load(intact)
+        too_large = intact + b" " * 2**20
+        for record in b"", b"\xff", b"[]", b"{}", b"[" * 10**5, intact.replace(b'"a"', b"1"), too_large:
+            with pytest.raises(gossamer.ConfigError, match="damaged gossamer_job_record"):
+                load(record)
+        load(None)
+
+    path = Path("state/gossamer_job_record.json")
+    launch(check, 1)
 
 
 def test_survivor_saves_a_pretrained_model():

@@ -223,6 +223,27 @@ def test_resumes_with_another_number_of_processes_per_node(mode):
     assert list(smaller[0].weights) == list(range(SAVED_STEP + 1, STEPS + 1))
 
 
+@pytest.mark.long_except("False")
+@pytest.mark.parametrize("is_last", [False, True])
+def test_checkpoint_without_peer_state_refuses_another_job(is_last):
+    """The last checkpoint of an elastic run is written after the run has finished."""
+
+    def configured(config, steps):
+        config.training.num_tokens_per_train_step = -1
+        config.training.steps = config.checkpointer.interval = steps
+        config.checkpointer.last_save_model_only = config.checkpointer.last_save_in_hf = False
+        return config
+
+    def save():
+        elastic = {"membership": {"mode": "elastic"}, "checkpoint_dir": "elastic"}
+        settings = elastic if is_last else {"save_peer_state": False}
+        train(configured(recipe("saved", job={"text": "a"}, **settings), 2))
+
+    on_nodes(save, size=1)
+    with pytest.raises(gossamer.Error, match="text is 'b' here, but 'a'.*accept_changed_job"):
+        on_nodes(lambda: train(configured(continued("out", "saved", 2, job={"text": "b"}), 3)), size=1)
+
+
 @pytest.mark.long
 def test_invited_nodes_keep_their_data_positions_to_themselves(monkeypatch):
     def resume():

@@ -3,6 +3,7 @@
 import contextlib
 import copy
 import itertools
+import json
 import math
 import os
 import shutil
@@ -27,12 +28,13 @@ from .._data.orders import BatchOrder, Order, SampleOrder, are_distributed, is_p
 from .._runtime import rng
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
-from .._runtime.peer import JobValue, job_facts, reject_in_simulation
+from .._runtime.peer import JobValue, StrPath, job_facts, reject_in_simulation
 from .._state.rank_state import RankFile
 from .._training.ddp import DdpGossip
 from .services import FrameworkServices
 
 _SHARDING = "sharding"  # a file in the directory of the per-peer state, if the model is sharded
+_JOB_RECORD_FIELDS = "facts", "loop_unit", "loop_total", "loop_data"
 _COMMON_DATASET = (
     "give all peers the same dataset with a length and a plain sampler, without shard_data=False, "
     "dispatch_batches or split_batches"
@@ -67,6 +69,8 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         shard_data: Whether the members have the same data, which must be divided among them.
         asynchronous: Whether the algorithm lets each peer train at its own pace.
     """
+
+    MAX_JOB_RECORD_BYTES = 2**20  # more than the runtime lets a job declare
 
     _keeps_weights = False  # the integration knows whether its framework can save instead
 
@@ -111,6 +115,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         self._seed_indices = itertools.count()
         self._collectives_remedy = collectives_remedy
         self._script_uses_estimates = False
+        self._refused_record: str | None = None
         super().__init__(model, arguments)
         if has_loop:
             self._peer.loss_remedy = (
@@ -195,6 +200,43 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         is_shared = self.shard_data if self.standalone else loaders.shares_dataset(loader, self.world_size)
         with self._comm.guard(recoverable=False):
             self._peer.progress.declare_data(samples if is_shared else None, batch_size, batches_per_step)
+
+    def job_record(self) -> str:
+        """Returns what the job has declared, for a checkpoint of the framework. The run may have ended."""
+        if self._refused_record:  # a framework that saves on an exception still has that job's weights
+            return self._refused_record
+        fields = zip(_JOB_RECORD_FIELDS, self._peer.progress.describe_job(), strict=True)
+        return json.dumps(dict(fields), indent=1)
+
+    def resume_job(self, record: str | None, checkpoint: StrPath) -> None:
+        """Call when the framework has loaded a checkpoint. After the first step, that is no resume.
+
+        Args:
+            record: The ``job_record()`` in it. None if it has none, as when it was saved under DDP.
+            checkpoint: Its path, for messages.
+
+        Raises:
+            ConfigError: The record is damaged, or from another job. Later declarations may raise that too.
+        """
+        if record is None or self.step:
+            return
+        source = os.fspath(checkpoint).encode(errors="backslashreplace").decode()
+        self._refused_record = record  # unless the block succeeds
+        with self._comm.guard(recoverable=False):
+            try:
+                if len(record) > self.MAX_JOB_RECORD_BYTES:
+                    raise ValueError("the record is too large")
+                fields = json.loads(record)
+                facts, unit, total, data = (fields[name] for name in _JOB_RECORD_FIELDS)
+                self._peer.progress.resume_job(facts, unit, total, data, source)
+            except ConfigError:
+                raise
+            except (KeyError, RecursionError, TypeError, ValueError):
+                raise ConfigError(
+                    f"the checkpoint in {source} has a damaged gossamer_job_record; use another checkpoint, "
+                    "or remove that record to resume without comparing the job"
+                ) from None
+        self._refused_record = None
 
     def steps(self, total: int) -> Iterator[int]:
         """Like ``Gossip.steps()``."""

@@ -14,6 +14,7 @@ from torchtitan.tools import filesystem
 from .. import ConfigError
 from .._framework import FrameworkGossip
 from ._common import PEER_STATE, logger
+from ._job_record import resume_job, save_job_record
 
 # What from_pretrained() reads besides the weights, which are all that torchtitan exports.
 _HUGGING_FACE_FILES = [
@@ -59,7 +60,8 @@ class Checkpoints:
 
         Raises:
             ConfigError: The nodes do not share a directory for the checkpoints, the data positions are
-                those of another data-parallel degree, or an elastic run has resumed from an earlier step.
+                those of another data-parallel degree, the checkpoint is from another job, or an elastic run
+                has resumed from an earlier step.
         """
         self._gossip, self._loader = gossip, loader
         manager, step = self._manager, self._engine.num_completed_steps
@@ -86,6 +88,7 @@ class Checkpoints:
         directory = manager._create_checkpoint_id(step)
         if not manager._is_resumable_checkpoint(directory):
             directory = manager.initial_load_path
+        resume_job(gossip, directory)
         if DATALOADER not in manager.exclude_from_loading:
             _load_data_position(loader, directory, gossip.rank)
         if gossip.elastic:
@@ -141,6 +144,7 @@ class Checkpoints:
         try:
             with gossip.averaged_model():
                 if gossip.node_rank == 0:
+                    self._save_job_record(step)
                     manager.save(step)
                     manager.maybe_wait_for_staging()  # it reads the weights in the background
                     if waits:
@@ -148,6 +152,10 @@ class Checkpoints:
         finally:
             manager.interval = interval
         self._saved_step = step
+
+    def _save_job_record(self, step: int) -> None:
+        if dist.get_rank() == 0:
+            save_job_record(self._gossip, self._manager._create_checkpoint_id(step))
 
     def finish(self) -> None:
         """Collective: finishes the run, and saves the last checkpoint unless its last step has."""
@@ -192,6 +200,8 @@ class Checkpoints:
         manager, config, step = self._manager, self._engine.config, self._engine.num_completed_steps
         if positions:
             manager.states[DATALOADER] = _merge(self._with_absent_nodes(positions, files))
+        if not manager.last_save_model_only:  # an export cannot be resumed
+            self._save_job_record(step)
         manager.save(step, last_step=True)
         if manager.last_save_in_hf and dist.get_rank() == 0:
             for name in _HUGGING_FACE_FILES:

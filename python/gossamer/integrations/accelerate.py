@@ -30,6 +30,7 @@ from ._common import (
     training_passes,
 )
 from ._dealing import collective_in_micro_batch, deal, read_as_member, warn_about_split_batches
+from ._job_record import resume_job, save_job_record
 
 __all__ = ["GossipAccelerator"]
 
@@ -394,6 +395,9 @@ class GossipAccelerator(Accelerator):
         self._protect_checkpoints(output_dir)
         with self._saving("save_state()"):
             directory = super().save_state(output_dir, *args, **kwargs)
+        saves_on_each_node = self.project_configuration.save_on_each_node
+        if self.is_main_process or (saves_on_each_node and self.is_local_main_process):
+            save_job_record(self.gossip, directory)
         if self.gossip and self.gossip.active:
             self._register_state(self.gossip)
             self.gossip.save_peer_state(Path(directory, PEER_STATE))
@@ -428,6 +432,7 @@ class GossipAccelerator(Accelerator):
             super().load_state(*args, **kwargs)
         if self.gossip and self.gossip.active:
             self._register_state(self.gossip)
+            resume_job(self.gossip, directories[0])
             self.gossip.load_peer_state(Path(directories[0], PEER_STATE))
 
     def free_memory(self, *objects: Any) -> Any:

@@ -43,6 +43,7 @@ FrameworkGossip.check_version(lightning)
 StrPath = str | os.PathLike[str]
 
 _AVERAGING_CALLBACKS = ("StochasticWeightAveraging", "WeightAveraging")
+_JOB_RECORD = "gossamer_job_record"
 _LOADER_STATES = "gossamer_loader_states"
 _RESULT = "gossamer-result.pt"
 _DDP_HOOK_OPTIONS = ("ddp_comm_state", "ddp_comm_hook", "ddp_comm_wrapper", "model_averaging_period")
@@ -321,6 +322,8 @@ class GossipStrategy(DDPStrategy):
         if job.complete and result.exists():
             saved = self.checkpoint_io.load_checkpoint(result)
         if self.reduce_boolean_decision(saved.get("global_step") == trainer.global_step):
+            loop.setup_data()  # the result must not pass for that of other data
+            self._declare_job(trainer)
             self._finish()
             return self.load_model_state_dict(saved, strict=module.strict_loading)
         del saved
@@ -385,12 +388,17 @@ class GossipStrategy(DDPStrategy):
             trainer.lightning_module.train()  # a layer may have merged its weights for the validation
             checkpoint = trainer._checkpoint_connector.dump_checkpoint(False)
             boundary.rewind(checkpoint)
+            self._add_job_record(checkpoint)
             plugin: Any = self.checkpoint_io
             if isinstance(plugin, AsyncCheckpointIO):  # it would return before the file is complete
                 plugin = plugin.checkpoint_io
             plugin.save_checkpoint(checkpoint, path)
 
         return self._job.save_alone(boundary.step, boundary.epochs, self._division(trainer), write)
+
+    def _add_job_record(self, checkpoint: dict[str, Any]) -> None:
+        if self.gossip and "optimizer_states" in checkpoint:  # weights alone cannot be resumed
+            checkpoint[_JOB_RECORD] = self.gossip.job_record()
 
     def _save_job(self, trainer: Any) -> None:
         trainer.save_checkpoint(Path(trainer.checkpoint_callback.dirpath, "resume.ckpt"))
@@ -520,15 +528,19 @@ class GossipStrategy(DDPStrategy):
         if gossip:
             trainer: Any = gossip.model.trainer
             gossip.set_remaining_steps(trainer.estimated_stepping_batches - trainer.global_step)
-            gossip.declare_job(
-                model=pretrained_name(gossip.model), steps=trainer.max_steps, epochs=trainer.max_epochs
-            )
+            self._declare_job(trainer)
         if gossip and gossip.standalone:
             _next_step(gossip)
             if gossip.loop_has_ended:
                 trainer.should_stop = True
                 trainer.fit_loop.min_epochs = 0  # an earlier job has run them
         self._wrap_requeue_handler()
+
+    def _declare_job(self, trainer: Any) -> None:
+        if gossip := self._running:
+            gossip.declare_job(
+                model=pretrained_name(gossip.model), steps=trainer.max_steps, epochs=trainer.max_epochs
+            )
 
     def _wrap_requeue_handler(self) -> None:
         """Keeps the checkpoint that Lightning saves on Slurm's signal from running collectives."""
@@ -574,6 +586,7 @@ class GossipStrategy(DDPStrategy):
             if states:
                 checkpoint[_LOADER_STATES] = [None] * self.world_size
                 dist.all_gather_object(checkpoint[_LOADER_STATES], states)
+        self._add_job_record(checkpoint)
         super().save_checkpoint(checkpoint, filepath, storage_options)
         if self._job and "optimizer_states" in checkpoint and "://" not in os.fspath(filepath):
             self._record(filepath)
@@ -604,6 +617,7 @@ class GossipStrategy(DDPStrategy):
         super().load_optimizer_state_dict(checkpoint)
         gossip = self._running
         if gossip:
+            gossip.resume_job(checkpoint.get(_JOB_RECORD), self._loaded_path)
             gossip.load_peer_state(_peer_state_dir(self._loaded_path) / checkpoint.get(PEER_STATE, ""))
             trainer: Any = gossip.model.trainer
             epochs = trainer.fit_loop.epoch_progress.current

@@ -38,6 +38,7 @@ from ._dealing import deal, read_as_member, warn_about_split_batches
 from ._dealt_epochs import DealtEpochs, data_seed, reject_position, save_position, saved_position
 from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
+from ._job_record import resume_job, save_job_record
 from ._shared_steps import SharedSteps, can_share_steps
 from ._token_loss import TokenLoss, loss_correction
 from ._tokenizer import describe_vocabulary
@@ -552,6 +553,7 @@ class GossipTrainer(Trainer):
                 else:
                     states[name] = callback.state()
         save_position(Path(directory), self._data_position())
+        save_job_record(self.gossip, directory)
         self.state.save_to_json(str(Path(directory, TRAINER_STATE_NAME)))
 
     def _save_checkpoint(self, model: nn.Module, trial: Any) -> None:
@@ -560,6 +562,7 @@ class GossipTrainer(Trainer):
         checkpoint = Path(self._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{self.state.global_step}")
         if self.args.should_save:
             save_position(checkpoint, self._data_position())
+            save_job_record(self.gossip, checkpoint)
         if self.gossip and not self.args.save_only_model:
             self.gossip.save_peer_state(checkpoint / PEER_STATE)
         else:
@@ -625,6 +628,7 @@ class _RunCallback(TrainerCallback):
             gossip.register_state(scheduler_0=objects["lr_scheduler"])
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
         if self._checkpoint:
+            resume_job(gossip, self._checkpoint)
             gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
         if gossip.balanced and state.global_step and not gossip.has_peer_state:
             gossip.continue_at(state.global_step)  # a replayed history of shares names the job's steps

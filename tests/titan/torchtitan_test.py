@@ -243,6 +243,14 @@ def test_checkpoint_without_peer_state_refuses_another_job(is_last):
     with pytest.raises(gossamer.Error, match="text is 'b' here, but 'a'.*accept_changed_job"):
         on_nodes(lambda: train(configured(continued("out", "saved", 2, job={"text": "b"}), 3)), size=1)
 
+    def continue_with_larger_batch():
+        config = configured(continued("larger", "saved", 2, job={"text": "a"}), 3)
+        config.training.num_tokens_per_microbatch_per_dp_rank *= 2
+        train(config)
+
+    with pytest.raises(gossamer.Error, match="the batch per step.*accept_changed_job"):
+        on_nodes(continue_with_larger_batch, size=1)
+
 
 @pytest.mark.long
 def test_invited_nodes_keep_their_data_positions_to_themselves(monkeypatch):

@@ -189,14 +189,16 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         with self._comm.guard(recoverable=False):
             self._peer.progress.declare_job(job_facts(facts))
 
-    def declare_data(self, loader: Any, batches_per_step: int) -> None:
+    def declare_data(self, loader: Any, batches_per_step: int, batch_size: int | None = None) -> None:
         """Like ``declare_job()``, for the batch and the length of a shared dataset. The first call counts.
 
         Args:
             loader: The training data, as the framework has prepared it.
             batches_per_step: The nominal number of micro-batches.
+            batch_size: The samples or tokens of a micro-batch, if the loader does not tell.
         """
-        samples, batch_size = loaders.data_shape(loader)
+        samples, size_in_loader = loaders.data_shape(loader)
+        batch_size = batch_size or size_in_loader
         is_shared = self.shard_data if self.standalone else loaders.shares_dataset(loader, self.world_size)
         with self._comm.guard(recoverable=False):
             self._peer.progress.declare_data(samples if is_shared else None, batch_size, batches_per_step)

@@ -151,6 +151,8 @@ class GossipTrainer(Trainer):
             checkpoints.load_without_data()
         gossip = self._join()
         self._divide_data(gossip)
+        tokens = self.config.training.num_tokens_per_microbatch_per_dp_rank
+        gossip.declare_data(self.dataloader, self.gradient_accumulation_steps, batch_size=tokens)
         if gossip.elastic:
             self._start_elastic(gossip)
         if checkpoints:

@@ -177,7 +177,10 @@ class Processes {
                                          : -std::int64_t{entry.incarnation});
     emit("started " + (*control)->address() + " " + std::to_string(roster->peers[rank].incarnation));
     while (end == 0) {
-      if (!(*control)->receive(20ms).empty()) return 5;
+      if (const std::vector<Message> messages = (*control)->receive(20ms); !messages.empty()) {
+        log.warn("exiting after an unexpected '{}' from rank {}", messages[0].topic, messages[0].from);
+        return 5;
+      }
       for (const Death& death : (*control)->deaths()) {
         emit("death " + std::to_string(death.rank) + " " + std::string(name(death.cause)) + " pid " +
              std::to_string(death.pid) + " " + std::to_string(death.silent / 1ms));
@@ -196,6 +199,7 @@ class Processes {
         incarnations[entry.rank] = entry.incarnation;
       }
       if (const auto membership_status = (*control)->membership_status(); !membership_status) {
+        log.warn("exiting: {}", membership_status.error().message);
         emit("evicted " + membership_status.error().message);
         return 6;
       }

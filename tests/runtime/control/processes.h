@@ -177,8 +177,10 @@ class Processes {
                                          : -std::int64_t{entry.incarnation});
     emit("started " + (*control)->address() + " " + std::to_string(roster->peers[rank].incarnation));
     while (end == 0) {
-      if (const std::vector<Message> messages = (*control)->receive(20ms); !messages.empty()) {
-        log.warn("exiting after an unexpected '{}' from rank {}", messages[0].topic, messages[0].from);
+      for (const Message& message : (*control)->receive(20ms)) {
+        // A peer that has joined through a relay reconnects if the test kills that.
+        if (message.topic == kReconnectedTopic) continue;
+        log.warn("exiting after an unexpected '{}' from rank {}", message.topic, message.from);
         return 5;
       }
       for (const Death& death : (*control)->deaths()) {

@@ -63,8 +63,13 @@ def test_fast_peers_take_over_from_a_straggler(capfd):
     late = results.metrics.query("step >= 100")
     assert list(late.step / late.seconds) == pytest.approx([75 / 8] * len(late), rel=0.03)
     assert results.curves.step.is_monotonic_increasing and results.curves.step.iloc[-1] == 500
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
+
+
+def test_warns_if_a_straggler_has_less_than_half_of_the_weight(capfd):
+    simulate_counting(200, 4, network=with_straggler(3, factor=4))
     log = capfd.readouterr().err
-    assert "and peer 7 only 6." in log and "whole dataset" in log and SLOWEST_DECIDES not in log
+    assert "and peer 3 only 7." in log and "whole dataset" in log  # 1 of 13 steps
 
 
 @pytest.mark.long_except("16-slow")
@@ -104,7 +109,8 @@ def test_equally_fast_peers_take_every_step(peers, capfd):
 )
 def test_total_is_accurate_if_steps_are_faster_than_messages(algorithm, peers, network):
     settings = {"algorithm": algorithm, "exact_steps": 0, "network": {"compute": "100 us", **network}}
-    results = gossamer.simulate(lambda: count_up(500), peers, **settings)
+    # The weights count steps, so they grow as in a run that diverges.
+    results = gossamer.simulate(lambda: count_up(500), peers, max_weight_growth=0, **settings)
     assert results.peers.steps.mean() == pytest.approx(500, rel=0.01)
 
 

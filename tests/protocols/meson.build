@@ -36,10 +36,13 @@ dishonest_member_test = executable('dishonest_member_test', 'dishonest_member_te
     '-DGOSSAMER_PROTOC="@0@"'.format(protoc.full_path())],
   link_args: '-Wl,--wrap=_ZN6google8protobuf11MessageLite14ParseFromArrayEPKvi',
   override_options: 'optimization=1', dependencies: [simulator_dep, gtest_dep])
-gtests += {'program': dishonest_member_test, 'tests': {
-  'dishonest-member': ['*', {'timeout': 600, 'env': in_memory}],
-}}
-gtests += {'program': dishonest_member_test, 'tests': {
-  'every-lie': ['*', {'suite': 'long', 'timeout': 3600,
-    'env': in_memory + {'GOSSAMER_PROTOCOL_CASES': '1000000'}}],
-}}
+# ThreadSanitizer cannot follow a fork within a fiber, and the test has only one thread.
+if get_option('b_sanitize') != 'thread'
+  gtests += {'program': dishonest_member_test, 'tests': {
+    'dishonest-member': ['*', {'timeout': 600, 'env': in_memory}],
+  }}
+  gtests += {'program': dishonest_member_test, 'tests': {
+    'every-lie': ['*', {'suite': 'long', 'timeout': 3600,
+      'env': in_memory + {'GOSSAMER_PROTOCOL_CASES': '1000000'}}],
+  }}
+endif

@@ -149,7 +149,8 @@ Result<> CheckpointSaver::save_if_due() {
   if (decided_step_ == life_.steps()) return {};
   decided_step_ = life_.steps();
   forward_stop_request();
-  GOSSAMER_TRY_ASSIGN(const bool due, coordinator_->should_checkpoint(progress_.step()));
+  GOSSAMER_TRY_ASSIGN(const bool due,
+                      coordinator_->should_checkpoint(progress_.step(), progress_.has_reached_total()));
   if (!due) return {};
   return save_automatic();
 }

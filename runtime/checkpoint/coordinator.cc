@@ -360,16 +360,16 @@ bool CheckpointCoordinator::ends_step_interval(std::uint64_t step) {
   return step % every == 0;
 }
 
-Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step) {
+Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step, bool ends_loop) {
   GOSSAMER_TRY(poll());
   if (should_stop()) return false;
-  return elastic_ ? decide_elastic(step) : decide_fixed(step);
+  return elastic_ ? decide_elastic(step) : decide_fixed(step, ends_loop);
 }
 
 Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
   stops_only_ = true;  // a framework saves at a common step, even if the algorithm is asynchronous
   if (requested) request_stop();
-  GOSSAMER_TRY_ASSIGN(const bool due, decide_fixed(0));
+  GOSSAMER_TRY_ASSIGN(const bool due, decide_fixed(0, /*ends_loop=*/false));
   // If a peer has finished, the framework cannot save, and the others are about to finish too.
   if (alone_) {
     alone_ = false;
@@ -409,7 +409,7 @@ void CheckpointCoordinator::give_up_if_unconfirmed(std::uint64_t step) {
 }
 
 // Returns the reasons for a checkpoint at this boundary of a fixed run, if any.
-Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step) {
+Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step, bool ends_loop) {
   const bool due_by_step = ends_step_interval(step);
   if (take_interval()) {
     safepoints_.request(kSave);
@@ -430,16 +430,18 @@ Result<BoundaryDecision> CheckpointCoordinator::negotiate(std::uint64_t step) {
   } else if (!committer_.busy() && is_save_overdue(step)) {
     decision.reasons |= kSave;
   }
-  // Saving alone would first wait for the peers that have yet to confirm the last checkpoint.
-  if (decision.reasons == kSave && !decision.common && committer_.unconfirmed()) decision.reasons = 0;
+  if (decision.reasons != kSave || decision.common) return decision;
+  // Saving alone would first wait for the peers that have yet to confirm the last checkpoint. And a peer that
+  // has taken its last step saves after the remaining exchanges, which could not replace a file of that step.
+  if (committer_.unconfirmed() || ends_loop) decision.reasons = 0;
   return decision;
 }
 
-Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step) {
+Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step, bool ends_loop) {
   // Local rank 0 contributes the decision, and the other processes their stop requests.
   wire::CheckpointDecision own;
   if (node_.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(const BoundaryDecision negotiated, negotiate(step));
+    GOSSAMER_TRY_ASSIGN(const BoundaryDecision negotiated, negotiate(step, ends_loop));
     own.set_save((negotiated.reasons & kSave) != 0);
     own.set_stop((negotiated.reasons & kStop) != 0);
     own.set_alone(negotiated.reasons != 0 && !negotiated.common);

@@ -80,8 +80,9 @@ class CheckpointCoordinator {
   // `manifest` describes the run at this peer's current step.
 
   // Returns whether to save now, after `step` steps. Waits for other peers only if one has requested a
-  // checkpoint or a stop. Node-collective. Errors: interrupted, as in check_stop_deadline().
-  Result<bool> should_checkpoint(std::uint64_t step);
+  // checkpoint or a stop. `ends_loop` says that the loop has reached its total. Node-collective. Errors:
+  // interrupted, as in check_stop_deadline().
+  Result<bool> should_checkpoint(std::uint64_t step, bool ends_loop = false);
   // Whether that checkpoint, or the final one, is independent although the membership is fixed.
   bool saves_alone() const { return alone_; }
   // Whether that checkpoint must be prepared with try_cut(). save() then waits for no other peer.
@@ -167,8 +168,8 @@ class CheckpointCoordinator {
 
   // Fixed membership.
   bool uses_cuts() const { return asynchronous_ && !stops_only_; }
-  Result<bool> decide_fixed(std::uint64_t step);
-  Result<BoundaryDecision> negotiate(std::uint64_t step);
+  Result<bool> decide_fixed(std::uint64_t step, bool ends_loop);
+  Result<BoundaryDecision> negotiate(std::uint64_t step, bool ends_loop);
   void give_up_if_unconfirmed(std::uint64_t step);
   std::uint64_t propose_sequence(const std::string& root) const;
   Result<std::uint64_t> agree_on_checkpoint(const std::string& root, std::uint64_t step);

@@ -801,8 +801,8 @@ def draw_job(seed):
     return peers, settings, dies
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("seeds", [range(first, first + 20) for first in range(0, 200, 20)], ids=str)
+@pytest.mark.long_except("[48]")  # a periodic checkpoint falls due at the last step of some peers
+@pytest.mark.parametrize("seeds", [[48], *(range(first, first + 20) for first in range(0, 200, 20))], ids=str)
 def test_generated_jobs_count_their_work_and_keep_the_mean(seeds, tmp_path):
     def run():
         session = gossamer.Session(model := numpy.zeros(16, numpy.float32))

@@ -306,7 +306,9 @@ std::uint64_t JobProgress::step_from_mean() {
   // The next iteration may repeat the number of the previous one, and must not skip that of the final one.
   const std::uint64_t previous_iteration = step() - 1;
   const std::uint64_t final_iteration = *total_ - 1;
-  return std::clamp(static_cast<std::uint64_t>(mean), previous_iteration, final_iteration);
+  // Waiting for the mean to reach that number would make every loop half a step too long on average.
+  if (std::round(mean) >= static_cast<double>(final_iteration)) return final_iteration;
+  return std::max(static_cast<std::uint64_t>(mean), previous_iteration);
 }
 
 // Aligns this peer with the first collective call of any peer.

@@ -47,13 +47,8 @@ MeasuredSpeed measure_speed(const SpeedReport& recent) {
 
 }  // namespace
 
-bool SpeedReport::suffices() const {
-  // Between the bounds. A full report is no more precise if its times have a jitter of 6 %.
-  constexpr double kWidestFactor = 1.2;
-  if (seconds.size() < kFewestSteps) return false;
-  if (seconds.size() >= kSteps) return true;
-  const MeasuredSpeed speed = measure_speed(*this);
-  return speed.high <= kWidestFactor * speed.low;
+std::size_t SpeedReport::next_length(std::size_t reported_steps) {
+  return std::clamp(reported_steps, kFewestSteps, kSteps);
 }
 
 // A step also has costs that do not grow with its count, so the times of another count are not comparable.
@@ -76,6 +71,23 @@ void SharePolicy::assume_unknown_speeds(const ShareChange& latest, std::span<con
     if (speeds_[member] == 0) speeds_[member] = slowest;
 }
 
+// A full report of each member always suffices. Fewer times do if no common factor can bring all assumed
+// speeds within their measured bounds.
+bool SharePolicy::times_suffice(const ShareChange& current, std::span<const PeerId> members) const {
+  bool are_all_full = true;
+  double least_factor = 0;
+  double greatest_factor = HUGE_VAL;
+  for (const PeerId member : members) {
+    const SpeedReport& recent = recent_[member];
+    if (recent.seconds.empty() || recent.count != current.counts[member]) return false;
+    if (recent.seconds.size() < SpeedReport::kSteps) are_all_full = false;
+    const MeasuredSpeed measured = measure_speed(recent);
+    least_factor = std::max(least_factor, measured.low / speeds_[member]);
+    greatest_factor = std::min(greatest_factor, measured.high / speeds_[member]);
+  }
+  return are_all_full || least_factor > kNoticeableFactor * greatest_factor;
+}
+
 void SharePolicy::revise_speeds(std::span<const PeerId> members) {
   std::vector<MeasuredSpeed> measured;
   std::vector<double> ratios;
@@ -95,12 +107,10 @@ void SharePolicy::revise_speeds(std::span<const PeerId> members) {
   }
 }
 
-std::optional<ShareChange> SharePolicy::decide(const ShareChange& latest, std::span<const PeerId> members) {
+std::optional<ShareChange> SharePolicy::decide(const ShareChange& current, const ShareChange& latest,
+                                               std::span<const PeerId> members) {
   assume_unknown_speeds(latest, members);
-  const auto is_measured = [&](PeerId member) {
-    return recent_[member].suffices() && recent_[member].count == latest.counts[member];
-  };
-  if (std::ranges::all_of(members, is_measured)) revise_speeds(members);
+  if (times_suffice(current, members)) revise_speeds(members);
 
   std::vector<double> speeds(speeds_.size());
   for (const PeerId member : members) speeds[member] = speeds_[member];

@@ -2,7 +2,8 @@
 //
 // The policy assumes a speed for each peer, and keeps that assumption until the peer's recent steps clearly
 // contradict it. Jitter therefore changes nothing, however many peers there are. The shares change if the
-// members do, or if other counts would be noticeably faster at the assumed speeds.
+// members do, or if other counts would be noticeably faster at the assumed speeds. The more wrong the assumed
+// speeds are, the fewer steps it takes to contradict them.
 //
 // Nothing here does I/O or is thread-safe.
 #pragma once
@@ -24,9 +25,9 @@ struct SpeedReport {
   std::uint32_t count = 0;
   std::vector<double> seconds = {};  // per step; positive and finite
 
-  // Whether the times determine the speed well enough for a decision. kSteps always do, and fewer do if they
-  // vary little.
-  bool suffices() const;
+  // The length of a peer's next report, if it has reported `reported_steps` with its count. The first reports
+  // are short, because a large difference in speed shows at once.
+  static std::size_t next_length(std::size_t reported_steps);
 };
 
 class SharePolicy {
@@ -35,12 +36,15 @@ class SharePolicy {
 
   // REQUIRES: `peer` is a valid rank, and the report has a positive count and at least kFewestSteps times.
   void add(PeerId peer, const SpeedReport& report);
-  // Returns a change without a step, unless `latest` still suits the `members`.
-  // REQUIRES: `latest` has a count for each rank, and `members` are distinct ranks, at least one.
-  std::optional<ShareChange> decide(const ShareChange& latest, std::span<const PeerId> members);
+  // Returns a change without a step, unless `latest` still suits the `members`. `current` has the counts that
+  // the peers are timing, and differs from `latest` until that takes effect.
+  // REQUIRES: both have a count for each rank, and `members` are distinct ranks, at least one.
+  std::optional<ShareChange> decide(const ShareChange& current, const ShareChange& latest,
+                                    std::span<const PeerId> members);
 
  private:
   void assume_unknown_speeds(const ShareChange& latest, std::span<const PeerId> members);
+  bool times_suffice(const ShareChange& current, std::span<const PeerId> members) const;
   void revise_speeds(std::span<const PeerId> members);
 
   std::vector<SpeedReport> recent_;  // by rank; joins the last few reports

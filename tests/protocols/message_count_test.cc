@@ -60,9 +60,8 @@ TEST_F(ControlMessages, StepsWithoutRequestsNeedNone) {
 TEST_F(ControlMessages, SharesThatSuitNeedOnlyReports) {
   const CountedRun run(make_setup("balance: auto"));
   EXPECT_EQ(run.sent(Agenda::kTopic), 0u);
-  // After the first step, as soon as the times suffice, and then at the regular interval.
-  const std::uint64_t later_steps = kSteps - 1 - SpeedReport::kFewestSteps;
-  EXPECT_EQ(run.sent(TimingReport::kTopic), kPeers * (2 + later_steps / SpeedReport::kSteps));
+  // After the first step, after 2 and 4 timed ones, and then at the regular interval.
+  EXPECT_EQ(run.sent(TimingReport::kTopic), kPeers * (3 + (kSteps - 1) / SpeedReport::kSteps));
 }
 
 TEST_F(ControlMessages, ChangeNeedsThreeForEachPeer) {

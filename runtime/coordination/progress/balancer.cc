@@ -108,7 +108,7 @@ void Balancer::session_opened() {
   if (!is_automatic()) return;
   agenda_->follow_steps();
   unreported_ = {};
-  reported_count_.reset();
+  reported_steps_ = 0;
   policy_.emplace(ranks_.size);
   missed_since_.clear();
   revised_view_.reset();
@@ -194,19 +194,19 @@ Result<> Balancer::read_agenda() {
 // Every peer of a new job also sends an empty report after its first step, so that its nominal count is
 // checked.
 void Balancer::report(std::optional<double> seconds) {
-  if (unreported_.count != count()) unreported_ = {.count = count()};
+  if (unreported_.count != count()) {
+    unreported_ = {.count = count()};
+    reported_steps_ = 0;
+  }
   // The first step includes allocations and compilation. As an outlier, it would hide how fast this peer is.
   if (is_automatic() && has_ended_step_ && seconds && *seconds >= TimingReport::kShortestStepSeconds)
     unreported_.seconds.push_back(*seconds);
-  // The aggregator cannot decide without a first report for this count. Later ones only refine that.
-  const bool is_first = reported_count_ != unreported_.count;
-  const bool is_complete =
-      is_first ? unreported_.suffices() : unreported_.seconds.size() == SpeedReport::kSteps;
+  const bool is_complete = unreported_.seconds.size() == SpeedReport::next_length(reported_steps_);
   const bool introduces = !has_ended_step_ && !group_->joining();
   if (!is_complete && !introduces) return;
   agenda_->report({.speed = {{nominal_, unreported_}}});
+  reported_steps_ += unreported_.seconds.size();
   unreported_.seconds.clear();
-  if (is_complete) reported_count_ = unreported_.count;
 }
 
 // Returns whether the policy has new times.
@@ -249,7 +249,8 @@ std::optional<std::uint64_t> Balancer::first_missed_step(const ShareChange& chan
 // until it is content with the members.
 Result<> Balancer::revise_shares(bool has_reports) {
   if (group_->aggregator() != rank_ || (!has_reports && revised_view_ == group_->view())) return {};
-  std::optional<ShareChange> change = policy_->decide(history_.changes().back(), group_->members());
+  std::optional<ShareChange> change =
+      policy_->decide(history_.at(life_.steps()), history_.changes().back(), group_->members());
   if (!change) {
     revised_view_ = group_->view();
     return {};

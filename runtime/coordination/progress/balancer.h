@@ -112,7 +112,7 @@ class Balancer {
   bool has_ended_step_ = false;
   std::size_t entries_read_ = 0;  // of the agenda
   SpeedReport unreported_;
-  std::optional<std::uint32_t> reported_count_;  // of the latest report that had times
+  std::size_t reported_steps_ = 0;  // with the count of `unreported_`
   std::optional<SharePolicy> policy_;
   std::map<PeerId, std::uint64_t> missed_since_;  // for each absent rank; see ShareChange
   std::optional<std::uint32_t> revised_view_;     // the shares are known to suit its members

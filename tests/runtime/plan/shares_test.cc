@@ -143,7 +143,7 @@ struct Job {
                                    std::exp(sigma * random.normal()));
         policy.add(peer, report);
       }
-      if (const std::optional<ShareChange> change = policy.decide(latest, members)) {
+      if (const std::optional<ShareChange> change = policy.decide(latest, latest, members)) {
         latest = *change;
         ++changes;
       }
@@ -169,43 +169,72 @@ TEST(SharePolicy, IgnoresJitterAndWhatSlowsDownAllPeers) {
   }
 }
 
-// Returns the first report of a peer whose steps have lognormal noise.
-SpeedReport first_report(Random& random, std::uint32_t count, double seconds, double sigma) {
-  SpeedReport report{.count = count};
-  while (!report.suffices()) report.seconds.push_back(seconds * std::exp(sigma * random.normal()));
-  return report;
-}
+// The start of a job with equal shares, in which each peer has its own lognormal noise.
+struct Start {
+  static constexpr std::uint32_t kNominal = 28;
 
-TEST(SharePolicy, NeedsFewerStepsTheLessTheyVary) {
-  Random random(1, Purpose::test);
-  const auto mean_steps = [&](double sigma) {
-    double total = 0;
-    for (int trial = 0; trial < 200; ++trial)
-      total += static_cast<double>(first_report(random, 8, 1, sigma).seconds.size());
-    return total / 200;
-  };
-  EXPECT_EQ(mean_steps(0), 2);
-  EXPECT_LT(mean_steps(0.02), 4);
-  EXPECT_GT(mean_steps(0.2), 7.5);
-}
+  Speeds speeds;
+  std::vector<double> sigmas;
 
-TEST(SharePolicy, FirstReportsFindUnequalSpeedsAndRarelyMistakeJitter) {
-  const std::vector<PeerId> members = {0, 1, 2};
-  const ShareChange equal{0, 28, {28, 28, 28}};
-  Random random(1, Purpose::test);
-  const auto decide = [&](const Speeds& speeds, double sigma) {
-    SharePolicy policy(members.size());
-    for (const PeerId peer : members) policy.add(peer, first_report(random, 28, 1 / speeds[peer], sigma));
-    return policy.decide(equal, members);
-  };
-  for (const double sigma : {0., 0.01, 0.03, 0.1}) {
-    int mistakes = 0;
-    for (int trial = 0; trial < 300; ++trial) {
-      if (decide({1, 1, 1}, sigma)) ++mistakes;
-      const Speeds speeds = {4, 2, 1};
-      ASSERT_GT(throughput_of(decide(speeds, sigma).value().counts, speeds), 0.75 * 7) << sigma;
+  SharePolicy policy{speeds.size()};
+  ShareChange equal{0, kNominal, Counts(speeds.size(), kNominal)};
+  ShareChange latest = equal;
+  std::size_t timed_steps = 0;
+
+  // Lets each peer send its next report. Returns whether the shares change.
+  bool report(Random& random) {
+    const std::size_t length = SpeedReport::next_length(timed_steps);
+    timed_steps += length;
+    std::vector<PeerId> members;
+    for (PeerId peer = 0; peer < speeds.size(); ++peer) {
+      members.push_back(peer);
+      SpeedReport times{.count = kNominal};
+      while (times.seconds.size() < length)
+        times.seconds.push_back(std::exp(sigmas[peer] * random.normal()) / speeds[peer]);
+      policy.add(peer, times);
     }
-    EXPECT_LE(mistakes, 6) << sigma;
+    const std::optional<ShareChange> change = policy.decide(equal, latest, members);
+    if (change) latest = *change;
+    return change.has_value();
+  }
+};
+
+TEST(SharePolicy, NeedsFewerStepsTheMoreTheSpeedsDifferAndTheLessTheyVary) {
+  Random random(1, Purpose::test);
+  const auto most_steps = [&](const Speeds& speeds, double sigma) {
+    std::size_t most = 0;
+    for (int trial = 0; trial < 100; ++trial) {
+      Start start{speeds, std::vector(speeds.size(), sigma)};
+      while (!start.report(random)) continue;
+      most = std::max(most, start.timed_steps);
+    }
+    return most;
+  };
+  EXPECT_EQ(most_steps({4, 2, 1}, 0), 2u);
+  EXPECT_EQ(most_steps({4, 2, 1}, 0.1), 4u);
+  EXPECT_GE(most_steps({1.5, 1.2, 1}, 0.1), SpeedReport::kSteps);
+}
+
+TEST(SharePolicy, CorrectsAnEarlyChangeBeforeItTakesEffect) {
+  Random random(1, Purpose::test);
+  Start start{.speeds = {4, 2, 1}, .sigmas = {0, 0, 0.1}};
+  ASSERT_TRUE(start.report(random));
+  EXPECT_EQ(start.latest.counts[1], start.latest.counts[2]);  // two times say little about the last peer
+  ASSERT_TRUE(start.report(random));
+  EXPECT_GT(throughput_of(start.latest.counts, start.speeds), 0.85 * 7);
+}
+
+TEST(SharePolicy, ShortReportsRarelyMistakeJitter) {
+  Random random(1, Purpose::test);
+  const std::vector<std::vector<double>> jitters = {{0.01, 0.01},  {0.1, 0.1},      {0, 0.2},
+                                                    {0, 0.1, 0.2}, {0.1, 0.1, 0.1}, std::vector(16, 0.1)};
+  for (const std::vector<double>& sigmas : jitters) {
+    int mistakes = 0;
+    for (int trial = 0; trial < 1000; ++trial) {
+      Start start{Speeds(sigmas.size(), 1), sigmas};
+      if (start.report(random) || start.report(random)) ++mistakes;
+    }
+    EXPECT_LE(mistakes, 20) << testing::PrintToString(sigmas);
   }
 }
 

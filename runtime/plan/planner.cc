@@ -482,6 +482,18 @@ void Planner::restart_timer() {
   waited_before_timer_ = wait_.completed_waits();
 }
 
+Duration Planner::read_timer() const {
+  const Duration waited = wait_.completed_waits() - waited_before_timer_;
+  return std::max(env_.clock->now() - timer_started_ - waited, Duration::zero());
+}
+
+void Planner::pause_timer() { timed_before_pause_ = read_timer(); }
+
+void Planner::resume_timer() {
+  restart_timer();
+  timer_started_ = timer_started_ + -timed_before_pause_;
+}
+
 Result<std::optional<double>> Planner::time_step() {
   // The first steps of a peer that has joined are unusually slow.
   if (!times_steps() || !loop_.share_time || peers_.roster().started || last_timed_step_ == position_.step)
@@ -491,9 +503,7 @@ Result<std::optional<double>> Planner::time_step() {
     const auto guard = data_.lock();
     GOSSAMER_TRY(data_.stream().finish());  // the rest of a GPU's backward pass is computation too
   }
-  const Duration waited = wait_.completed_waits() - waited_before_timer_;
-  const Duration computed = std::max(env_.clock->now() - timer_started_ - waited, Duration::zero());
-  GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(computed)));
+  GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(read_timer())));
   restart_timer();
   return std::optional(shared);
 }

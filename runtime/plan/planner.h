@@ -156,6 +156,9 @@ class Planner {
   // Call before a step waits for its exchange, with the stream of the caller's vector. If the step is being
   // timed, waits for that stream, so that a GPU's computation does not count as time on the network.
   void end_computation(void* stream);
+  // The time between these two calls, such as that of an evaluation, is not a part of the next step.
+  void pause_timer();
+  void resume_timer();
   // Call after the round of a step has begun. Includes prepare_round().
   Result<> end_gossip_step(const Stability& stability);
   // Installs the fragments of the next round. Call it before anything depends on them. It waits only if the
@@ -180,6 +183,7 @@ class Planner {
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
   void restart_timer();
+  Duration read_timer() const;
   SynchronizationOptions schedule() const { return position_.schedule(options_.exchange.synchronization); }
   bool is_asynchronous() const { return settings_.synchronization.mode == Synchronization::async; }
   void start_following();
@@ -220,6 +224,7 @@ class Planner {
   std::uint64_t received_step_ = 0;          // see receive()
   Time timer_started_;
   Duration waited_before_timer_{};
+  Duration timed_before_pause_{};
   std::optional<std::uint64_t> last_timed_step_;
 };
 

@@ -88,6 +88,18 @@ def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
     assert run(FAST, peers, **settings)["weights"] == planned["weights"]
 
 
+@pytest.mark.parametrize("membership", ["fixed", "elastic"])
+def test_evaluation_before_the_first_step_is_not_its_computation(membership, capfd):
+    def evaluate(gossip):
+        with gossip.averaged_model():
+            for _ in range(200_000):  # takes 2 s in the simulator
+                gossip.time()
+
+    run(SLOW, steps=9, prepare=evaluate, membership={"mode": membership})
+    table = logged_plan(capfd)
+    assert "with 1 s of computation" in table, table
+
+
 def timed_run(rate, parameters, peers=4, steps=64, stragglers=(), **settings):
     """Returns the seconds of a job that computes for 1 s per step, those of a late step, and its plan."""
 

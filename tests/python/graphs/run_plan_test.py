@@ -90,14 +90,17 @@ def test_logged_settings_reproduce_the_run(network, peers, fragments, capfd):
 
 @pytest.mark.parametrize("membership", ["fixed", "elastic"])
 def test_evaluation_before_the_first_step_is_not_its_computation(membership, capfd):
-    def evaluate(gossip):
-        with gossip.averaged_model():
-            for _ in range(200_000):  # takes 2 s in the simulator
-                gossip.time()
+    def plan_after_evaluation(seconds):
+        def evaluate(gossip):
+            with gossip.averaged_model():
+                for _ in range(100_000 * seconds):  # polling the clock takes virtual time
+                    gossip.time()
 
-    run(SLOW, steps=9, prepare=evaluate, membership={"mode": membership})
-    table = logged_plan(capfd)
-    assert "with 1 s of computation" in table, table
+        with pytest.warns(UserWarning, match="the simulated times are approximate"):
+            run(SLOW, steps=9, prepare=evaluate, membership={"mode": membership})
+        return re.search(r"with (\S+) s of computation", logged_plan(capfd))[1]
+
+    assert plan_after_evaluation(seconds=2) == plan_after_evaluation(seconds=0)
 
 
 def timed_run(rate, parameters, peers=4, steps=64, stragglers=(), **settings):

@@ -164,12 +164,23 @@ Result<> Group::send(PeerId to, std::string_view topic, std::string bytes) {
   return {};
 }
 
+// The messages of a new incarnation must not overtake the event that reports it.
+bool Group::holds_back_messages() const {
+  for (PeerId peer = 0; peers_.is_ahead() && peer < size(); ++peer)
+    if (peers_.restarted_unnoticed(peer)) return true;
+  return false;
+}
+
 Messenger::Messages Group::receive(std::string_view topic) {
   const auto turn = peers_.exclude_background();
-  // The messages of a new incarnation must not overtake the event that reports it.
-  for (PeerId peer = 0; peers_.is_ahead() && peer < size(); ++peer)
-    if (peers_.restarted_unnoticed(peer)) return {};
+  if (holds_back_messages()) return {};
   return messenger_.take(application_topic(topic));
+}
+
+std::vector<ArrivedMessage> Group::receive_with_times(std::string_view topic) {
+  const auto turn = peers_.exclude_background();
+  if (holds_back_messages()) return {};
+  return messenger_.take_with_times(application_topic(topic));
 }
 
 void Group::greet_joiners(std::string_view topic, std::string bytes) {

@@ -53,6 +53,7 @@ class DataPlane;
 class Messenger;
 class PeerTracker;
 class WaitLoop;
+struct ArrivedMessage;
 struct SessionEnv;
 
 class Group {
@@ -195,6 +196,8 @@ class Group {
   // Removes and returns the messages of `topic` that the session has already fetched, with their senders.
   // Does not fetch or wait for new ones. To wait for a message, call this from the condition of wait().
   std::vector<std::pair<PeerId, std::string>> receive(std::string_view topic);
+  // The same, with the times of their arrival. The session also fetches messages while the caller computes.
+  std::vector<ArrivedMessage> receive_with_times(std::string_view topic);
 
   // Sets a message that is sent once to every peer that is joining now or later, even while this program
   // computes. Those peers read it with receive(). A call with different bytes replaces the message of that
@@ -233,6 +236,7 @@ class Group {
   Result<> require_fixed(std::string_view operation, Errc code) const;
 
  private:
+  bool holds_back_messages() const;
   bool is_isolated_by(const Error& error);
   Result<> check_collective(std::string_view call) const;
   Result<> check_rank(PeerId peer) const;

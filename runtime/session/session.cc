@@ -66,7 +66,7 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionE
     : options_(std::move(options)),
       layout_(std::move(layout)),
       env_(std::make_unique<SessionEnv>(std::move(env))),
-      messenger_(std::make_unique<Messenger>(*env_->control)),
+      messenger_(std::make_unique<Messenger>(*env_->control, *env_->clock)),
       data_(std::make_unique<DataPlane>(options_, *env_)),
       peers_(std::make_unique<PeerTracker>(options_, *env_, position_, *messenger_, *data_)),
       calls_(std::make_unique<CallChecker>(position_, *messenger_,

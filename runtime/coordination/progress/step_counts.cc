@@ -5,6 +5,7 @@
 #include <cmath>
 
 #include "runtime/coordination/messages.h"
+#include "runtime/group/data_plane/messenger.h"
 
 namespace gossamer {
 namespace {
@@ -36,6 +37,16 @@ std::size_t counting_hops(std::size_t peers) { return std::bit_width(peers / 2);
 bool StepCounts::Entry::is_newer_than(const Entry& other) const {
   if (steps != other.steps) return steps > other.steps;
   return has_stopped() && !other.has_stopped();
+}
+
+// Adds the part of this peer's step in which it has had the entry.
+void StepCounts::Entry::age_by_step(float own_step_time, Time step_ended) {
+  if (!arrived_at) {
+    age += own_step_time;
+  } else if (*arrived_at <= step_ended) {
+    age += std::min(own_step_time, static_cast<float>(seconds(step_ended - *arrived_at)));
+    arrived_at.reset();
+  }
 }
 
 void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
@@ -75,10 +86,11 @@ void StepCounts::count_step(const Group& group, Duration compute_time) {
   // collective of another library, and must not be assumed to have taken many steps meanwhile.
   const float measured = std::clamp(static_cast<float>(seconds(compute_time)), 0.0f, kMaxStepTime);
   step_time_ = step_time_ > 0 ? std::min(measured, 2 * step_time_) : measured;
-  for (Entry& entry : entries_) entry.age += step_time_;
+  step_ended_ = clock_.now();
+  for (Entry& entry : entries_) entry.age_by_step(step_time_, step_ended_);
   Entry& own = entries_.at(group.rank());
   own = {.steps = own.steps + 1, .step_time = step_time_};
-  window_.count_step(own.steps, from_seconds(step_time_), clock_.now());
+  window_.count_step(own.steps, from_seconds(step_time_), step_ended_);
 }
 
 Result<> StepCounts::send(Group& group) {
@@ -139,14 +151,15 @@ StepCounts::Entry StepCounts::entry_of(const wire::StepCountTable& table, PeerId
   return {.steps = table.steps(index), .age = table.ages(index), .step_time = table.step_times(index)};
 }
 
-// Returns whether `table` has any newer entry. `stopped` refers to this peer.
-bool StepCounts::merge(const wire::StepCountTable& table, bool stopped) {
+// Returns whether `table` has any newer entry.
+bool StepCounts::merge(const wire::StepCountTable& table, Time arrived_at) {
   bool has_changed = false;
   reached_ = std::max(reached_, table.reached());
   for (PeerId peer = 0; peer < entries_.size(); ++peer) {
     Entry entry = entry_of(table, peer);
     if (!entry.is_newer_than(entries_[peer])) continue;
-    if (!stopped) entry.age += step_time_ / 2;  // it has arrived at some point of the last step
+    entry.arrived_at = arrived_at;
+    entry.age_by_step(step_time_, step_ended_);
     entries_[peer] = entry;
     has_changed = true;
   }
@@ -154,21 +167,21 @@ bool StepCounts::merge(const wire::StepCountTable& table, bool stopped) {
 }
 
 Result<> StepCounts::receive(Group& group) {
-  GOSSAMER_TRY_ASSIGN(
-      const auto received,
-      worker_messages::receive(group, kStepCountsTopic, wire::WorkerMessage::kStepCounts, entries_.size()));
   const bool stopped = entries_.at(group.rank()).has_stopped();
   const std::uint64_t reached_before = reached_;
   bool has_changed = false;
-  for (const auto& [sender, message] : received) {
-    const wire::StepCountTable& table = message.step_counts();
-    if (merge(table, stopped)) has_changed = true;
+  std::vector<PeerId> askers;
+  for (const auto& [sender, bytes, arrived_at] : group.receive_with_times(kStepCountsTopic)) {
+    const auto message = worker_messages::parse(bytes, wire::WorkerMessage::kStepCounts, entries_.size());
+    if (!message) return malformed_topic(sender, kStepCountsTopic);
+    const wire::StepCountTable& table = message->step_counts();
+    if (merge(table, arrived_at)) has_changed = true;
     const Entry of_sender = entry_of(table, sender);
     const float step_time = of_sender.has_stopped() ? 0 : of_sender.step_time;
     window_.receive(sender, entry_of(table, group.rank()).steps, from_seconds(step_time), clock_.now());
+    if (table.is_query()) askers.push_back(sender);
   }
-  for (const auto& [sender, message] : received)
-    if (message.step_counts().is_query()) GOSSAMER_TRY(send_to(group, sender));
+  for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));
 
   if (!stopped) return {};  // the next step passes the changes on
   if (reached_ > reached_before) return send_to_all_partners(group);

@@ -16,6 +16,7 @@
 #include <cstdint>
 #include <limits>
 #include <map>
+#include <optional>
 #include <vector>
 
 #include "runtime/coordination/progress/step_window.h"
@@ -66,11 +67,13 @@ class StepCounts {
  private:
   struct Entry {
     std::uint64_t steps = 0;
-    float age = 0;        // seconds since the last of those steps
-    float step_time = 0;  // seconds; 0 if unknown, and infinite if the peer has stopped
+    float age = 0;                        // seconds since the last of those steps
+    float step_time = 0;                  // seconds; 0 if unknown, and infinite if the peer has stopped
+    std::optional<Time> arrived_at = {};  // set if that was after this peer's last step
 
     bool has_stopped() const { return step_time == kStoppedStepTime; }
     bool is_newer_than(const Entry& other) const;
+    void age_by_step(float own_step_time, Time step_ended);
   };
   // How many tables a partner has been sent since its count last changed, to `steps`.
   struct Backlog {
@@ -80,7 +83,7 @@ class StepCounts {
 
   static Entry entry_of(const wire::StepCountTable& table, PeerId peer);
   float horizon() const;
-  bool merge(const wire::StepCountTable& table, bool stopped);
+  bool merge(const wire::StepCountTable& table, Time arrived_at);
   Duration time_to_wait(const Group& group, std::uint64_t total);
   Result<> send_to_all_partners(Group& group) const;
   // The partner answers a query with its own table at once.
@@ -91,6 +94,7 @@ class StepCounts {
   std::vector<Entry> entries_;  // by rank
   std::uint64_t reached_ = 0;   // the largest lower bound that a peer has announced
   float step_time_ = 0;         // of this peer
+  Time step_ended_;             // the last one of this peer
   std::size_t turn_ = 0;        // selects the next partner
   std::map<PeerId, Backlog> backlogs_;
   StepWindow window_;

@@ -41,14 +41,21 @@ bool Messenger::flushed() const {
 void Messenger::fetch() {
   const std::lock_guard lock(mutex_);
   for (Message& message : control_.receive())
-    inbox_[message.topic].emplace_back(message.from, std::move(message.bytes));
+    inbox_[message.topic].push_back({message.from, std::move(message.bytes), clock_.now()});
 }
 
 Messenger::Messages Messenger::take(std::string_view topic) {
+  Messages messages;
+  for (ArrivedMessage& message : take_with_times(topic))
+    messages.emplace_back(message.sender, std::move(message.bytes));
+  return messages;
+}
+
+std::vector<ArrivedMessage> Messenger::take_with_times(std::string_view topic) {
   const std::lock_guard lock(mutex_);
   const auto found = inbox_.find(topic);
   if (found == inbox_.end()) return {};
-  for (const auto& [peer, message] : found->second) bytes_[found->first].received += message.size();
+  for (const ArrivedMessage& message : found->second) bytes_[found->first].received += message.bytes.size();
   return std::exchange(found->second, {});
 }
 

@@ -7,6 +7,7 @@
 #include <string>
 #include <vector>
 
+#include "base/clock.h"
 #include "runtime/control/control.h"
 
 namespace gossamer {
@@ -14,11 +15,19 @@ namespace gossamer {
 // The error, with Errc::corrupt, for a message of `topic` that cannot be parsed or has invalid fields.
 Failure malformed_topic(PeerId sender, std::string_view topic);
 
+// A message, and the time at which this peer has fetched it from the control plane.
+struct ArrivedMessage {
+  PeerId sender = 0;
+  std::string bytes;
+  Time arrived_at;
+};
+
 class Messenger {
  public:
   using Messages = std::vector<std::pair<PeerId, std::string>>;  // sender and payload
 
-  explicit Messenger(ControlPlane& control) : control_(control) {}
+  // The references must outlive this object.
+  Messenger(ControlPlane& control, const Clock& clock) : control_(control), clock_(clock) {}
 
   // Never blocks. Messages to one peer stay in order; those to a failed peer are dropped.
   void send(PeerId to, std::string_view topic, std::string bytes);
@@ -29,6 +38,7 @@ class Messenger {
   // Moves newly arrived messages into the inbox.
   void fetch();
   Messages take(std::string_view topic);
+  std::vector<ArrivedMessage> take_with_times(std::string_view topic);
 
   // The bytes that have passed through send() and take().
   struct Bytes {
@@ -46,8 +56,9 @@ class Messenger {
   };
 
   ControlPlane& control_;
+  const Clock& clock_;
   mutable std::recursive_mutex mutex_;
-  std::map<std::string, Messages, std::less<>> inbox_;
+  std::map<std::string, std::vector<ArrivedMessage>, std::less<>> inbox_;
   std::deque<Queued> outbox_;
   std::map<std::string, Bytes, std::less<>> bytes_;  // by topic
 };

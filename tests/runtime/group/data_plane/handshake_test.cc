@@ -70,7 +70,8 @@ TEST(FabricTrial, PeersStartedByHandUseRdmaOnlyIfItConnectsAllHosts) {
         }
       }
       in_parallel(4, [&](std::size_t rank) {
-        Messenger messenger(run[rank]);
+        const SteadyClock clock;
+        Messenger messenger(run[rank], clock);
         ASSERT_TRUE(select_fabric(envs[rank], run.rosters[rank], nullptr, &messenger,
                                   connects ? kTestTimeout : 100ms));
         EXPECT_EQ(envs[rank].fabric->name(), connects || is_launched ? "loopback" : "tcp") << networks;

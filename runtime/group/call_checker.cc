@@ -87,9 +87,7 @@ std::string CallChecker::describe_conflict(const Call& other) const {
 }
 
 std::string_view CallChecker::advice_for_conflicts() const {
-  if (elastic_ && skips_steps_)
-    return "An asynchronous peer may jump past a step number, and goes back to it only if it has not made "
-           "the call meanwhile. Make such calls between loops, or select their steps with == instead of >=";
+  if (elastic_ && skips_steps_) return kAdviceForSkippedCalls;
   return "Averaging the model and saving a checkpoint are collective, so they need epochs of equal length. A "
          "Python loop that skips optimizer.step() on some peers must call skip_step() instead";
 }

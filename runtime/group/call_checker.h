@@ -24,6 +24,11 @@
 
 namespace gossamer {
 
+// The remedy for asynchronous peers that have made collective calls at different steps of a loop.
+inline constexpr std::string_view kAdviceForSkippedCalls =
+    "Asynchronous peers share the steps of a loop, and so skip step numbers. Make collective calls between "
+    "loops, or call barrier() in the loop's first iteration, after which every peer takes every step";
+
 class CallChecker {
  public:
   // Marks the duration of one collective call.

@@ -9,6 +9,7 @@
 #include "runtime/coordination/messages.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/run_connection.h"
+#include "runtime/group/call_checker.h"
 #include "runtime/monitoring/collector/reporter.h"
 
 namespace gossamer {
@@ -17,6 +18,9 @@ namespace {
 // How many steps a count may differ from the mean before a peer follows the mean. This is about the
 // error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
+// While the peers follow the mean, the fast ones are this many steps ahead of it, and the slow ones as many
+// behind. A fast peer thus has time to announce a collective call before a slow one would skip its step.
+constexpr std::uint64_t kDistanceFromMean = 1;
 
 // Returns this peer's own rank if it is the only member.
 PeerId member_after_self(const Group& group) {
@@ -281,7 +285,8 @@ Result<> JobProgress::update() {
   own.set_job_step(step());
   if (exchanges_counts()) {
     GOSSAMER_TRY(exchange_messages());
-    own.set_job_step(first_collective_ ? step_in_lockstep() : step_from_mean());
+    GOSSAMER_TRY_ASSIGN(const std::uint64_t next, first_collective_ ? step_in_lockstep() : step_from_mean());
+    own.set_job_step(next);
   }
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
   set_step(leader.job_step());
@@ -303,24 +308,40 @@ std::uint64_t JobProgress::step_from_mean() {
       std::max(std::abs(mean - static_cast<double>(step())), counts_.largest_lag(group));
   if (difference > kToleratedLead) follows_mean_ = true;
   if (!follows_mean_) return step();
-  // The next iteration may repeat the number of the previous one, and must not skip that of the final one.
+
+  const auto target = static_cast<std::uint64_t>(std::round(mean));
   const std::uint64_t previous_iteration = step() - 1;
   const std::uint64_t final_iteration = *total_ - 1;
-  // Waiting for the mean to reach that number would make every loop half a step too long on average.
-  if (std::round(mean) >= static_cast<double>(final_iteration)) return final_iteration;
-  return std::max(static_cast<std::uint64_t>(mean), previous_iteration);
+  std::uint64_t next = step();
+  if (target >= final_iteration)
+    next = final_iteration;
+  else if (step() > target + kDistanceFromMean || step() == final_iteration)
+    next = previous_iteration;
+  else if (target > step() + kDistanceFromMean)
+    next = target - kDistanceFromMean;
+  if (next > step()) last_skipped_ = next - 1;
+  return next;
 }
 
 // Aligns this peer with the first collective call of any peer.
-std::uint64_t JobProgress::step_in_lockstep() {
+Result<std::uint64_t> JobProgress::step_in_lockstep() {
   const bool may_have_skipped_call = follows_mean_;
   follows_mean_ = false;
   // The members make the calls of the steps before this peer's admission without it.
   const std::uint64_t admitted_at = connection_.session().admission().admitted_at().value_or(0);
-  if (!own_first_collective_)
-    return may_have_skipped_call ? std::max(*first_collective_, admitted_at) : step();
+  if (!own_first_collective_) {
+    if (!may_have_skipped_call) return step();
+    last_skipped_.reset();
+    return std::max(*first_collective_, admitted_at);
+  }
   if (*first_collective_ < admitted_at) return step();
-  // This peer has made the matching call, but maybe in an iteration with a higher number.
+  if (last_skipped_ >= first_collective_)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("another peer made a collective call in step {}, but this peer has skipped that step "
+                    "and made one in step {}, so the calls may not match. {}",
+                    *first_collective_, *own_first_collective_, kAdviceForSkippedCalls));
+  // A loop may choose its calls by a count of its own, so the matching one may have had a higher number.
   const std::uint64_t lead = *own_first_collective_ - *first_collective_;
   own_first_collective_ = first_collective_;
   return step() - lead;

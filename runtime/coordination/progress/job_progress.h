@@ -5,14 +5,16 @@
 // count". Asynchronous peers share the work instead, so that fast peers take over from slow ones: a loop of N
 // steps ends when the peers have taken N steps each on average. A peer uses its own count for as long as that
 // is within a few steps of the mean count of all peers, and no member is far behind. From then on it follows
-// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. Every peer runs
-// exactly one iteration with the number N - 1, and ends at N.
+// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. The slow one stays
+// a little behind the fast ones, so that they have run the numbers that it skips. Every peer runs exactly
+// one iteration with the number N - 1, and ends at N.
 //
 // In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
 //
 //   - The loop makes a collective call, as in `if (step % 100 == 0) barrier()`, which needs all peers to see
 //     the same step numbers. The first peer to make such a call announces its step, and any peer that may
-//     have skipped that number goes back to it.
+//     have skipped that number goes back to it. One that has already made a call by then fails, because its
+//     call may not be the matching one.
 //   - The peers' loops have different totals, as with uneven data. The mean would reach the largest total
 //     only after one peer had made up for the steps that all others lack.
 //
@@ -92,6 +94,7 @@ class JobProgress final : public Protocol {
   // Blocks while the known counts of the other peers are too old to tell whether the loop has ended.
   Result<> wait_for_recent_counts();
   // Decides on step() for the next iteration. All processes of a node must call it.
+  // Errors: invalid_argument if this peer has skipped the step of a collective call, and made a later one.
   Result<> update();
 
   Result<> poll() override;
@@ -118,7 +121,7 @@ class JobProgress final : public Protocol {
   void count_exact_step();
   Result<> exchange_messages();
   std::uint64_t step_from_mean();
-  std::uint64_t step_in_lockstep();
+  Result<std::uint64_t> step_in_lockstep();
   void warn_not_shared(std::string_view cause, std::string_view remedy);
 
   const WorkerEnv env_;
@@ -134,6 +137,7 @@ class JobProgress final : public Protocol {
   bool needs_update_ = false;     // a step has been counted since the last update()
   bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total
 
+  std::optional<std::uint64_t> last_skipped_;  // the highest step number that this peer has jumped over
   std::optional<Iteration> iteration_;
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
   std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer

@@ -1,5 +1,6 @@
 """Asynchronous peers share the steps of a job, and do not wait for a slow or frozen one."""
 
+import functools
 import itertools
 import json
 import math
@@ -225,7 +226,8 @@ def test_schedulers_checkpoints_and_evaluations_follow_the_job(name, tmp_path, c
     with pytest.raises((gossamer.Error, SystemExit)):
         gossamer.simulate(run, 3, **settings)
     first, second, last = sorted(int(path.name) for path in tmp_path.glob("[0-9]*"))
-    assert 15 <= first < 25 and 30 <= second < 40 < last < 50
+    assert 15 <= first < 25 and 30 <= second < 40
+    assert 40 <= last < 50  # the peers that stop may be about to repeat that number
     stops = False
     results = gossamer.simulate(run, 3, **settings)
     assert results.peers.steps.mean() == pytest.approx(60, abs=2)
@@ -295,7 +297,7 @@ def test_collectives_between_loops_meet_at_the_step_of_the_job(mode, capfd):
 
 @pytest.mark.long_except("[59]-fixed")
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
-@pytest.mark.parametrize("calls", [[0, 20, 40], [30, 45], [31], [32, 33], [59]], ids=str)
+@pytest.mark.parametrize("calls", [[0, 20, 40], [30, 45], [31], [31, 32], [32, 33], [59]], ids=str)
 def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     def run():
         session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
@@ -311,30 +313,68 @@ def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
 
 
-def test_elastic_peer_that_jumps_into_a_collective_gets_a_remedy_that_works():
-    def run(due, is_due):
-        session, steps = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
-        for step in session.steps(50):
-            session.exchange(model, 0.1)
-            if is_due(step, due):
-                steps.append(session.average(numpy.full(1, step, numpy.float32)).item())
-                due += 10
-        session.finish(model)
-        return steps
+def average_at(calls, is_due, begins_with_barrier=False):
+    """Returns the mean of the step numbers in each call, which is that number if the calls match."""
+    session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+    for step in session.steps(80):
+        if begins_with_barrier and step == 0:
+            session.barrier()
+        session.exchange(model, 0.1)
+        if len(means) < len(calls) and is_due(step, calls[len(means)]):
+            means.append(session.average(numpy.full(1, step, numpy.float32)).item())
+    session.finish(model)
+    return means
 
-    def simulate(due, is_due):
-        settings = {**AD_PSGD, "membership": {"mode": "elastic"}}
-        return gossamer.simulate(lambda: run(due, is_due), 4, network=with_straggler(1), **settings).values
+
+@pytest.mark.long_except("range(0, 20)")
+@pytest.mark.parametrize("seeds", [range(first, first + 20) for first in range(0, 400, 20)], ids=str)
+def test_slow_peers_do_not_jump_past_a_collective(seeds):
+    for seed in seeds:
+        generator = random.Random(seed)
+        draw, peers = generator.choice, generator.choice([2, 3, 4, 8])
+        first = draw(range(5, 78))
+        calls, is_due = [first, first + draw([1, 2])], draw([operator.eq, operator.ge])
+        slow = generator.sample(range(peers), draw([1, peers // 2]))
+        network = {
+            "compute": {"lognormal": "100 ms", "sigma": draw([0.01, 0.2])},
+            "stragglers": [{"peer": peer, "factor": draw([1.3, 2, 3, 10])} for peer in slow],
+        }
+        settings = {**AD_PSGD, "seed": seed, "membership": {"mode": draw(["fixed", "elastic"])}}
+        run = functools.partial(average_at, calls, is_due)
+        assert gossamer.simulate(run, peers, network=network, **settings).values == [calls] * peers, seed
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_peer_that_has_jumped_into_a_later_collective_gets_a_remedy_that_works(mode):
+    """The announcement of the first call takes ten steps, in which the slow peer goes on skipping."""
+
+    def simulate(calls, **options):
+        network = {**with_straggler(1, 3), "control": "1 s"}
+        settings = {**AD_PSGD, "membership": {"mode": mode}, "network": network}
+        return gossamer.simulate(lambda: average_at(calls, operator.ge, **options), 4, **settings).values
 
     errors = []
-    for first in range(32, 38):
-        expected = [list(range(first, 50, 10))] * 4
-        assert simulate(first, operator.eq) == expected
+    for first in range(32, 44):
+        calls = [first, first + 1]
+        assert simulate(calls, begins_with_barrier=True) == [calls] * 4
         try:
-            assert simulate(first, operator.ge) == expected
+            assert simulate(calls) == [calls] * 4
         except gossamer.ConfigError as error:
             errors.append(str(error))
-    assert errors and all("with == instead of >=" in error for error in errors)
+    assert errors and all("call barrier() in the loop's first iteration" in error for error in errors)
+
+
+def test_collectives_that_a_peer_chooses_by_its_own_count_match_by_their_order():
+    def run():
+        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for taken, _ in enumerate(session.steps(100)):
+            session.exchange(model, 0.1)
+            if taken % 30 == 29:
+                means.append(session.average(numpy.full(1, taken, numpy.float32)).item())
+        session.finish(model)
+        return means
+
+    assert gossamer.simulate(run, 4, network=with_straggler(1), **AD_PSGD).values == [[29, 59, 89]] * 4
 
 
 @pytest.mark.long

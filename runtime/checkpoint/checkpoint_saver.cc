@@ -120,6 +120,13 @@ Error CheckpointSaver::with_way_back(Error error) const {
     const std::string command = rollback_command(env_.config, fmt::format("{}/{}", root, *step));
     if (*step > healthy) error.message += "; no checkpoint is that old, so even the oldest may be damaged";
     error.message += fmt::format("; to continue from step {}, {}", *step, command);
+    // This process may never learn of that commit, which can rotate the older checkpoint away.
+    const CheckpointStatus& latest = coordinator_->status();
+    const bool is_in_progress = root == last_directory_ && latest.error.empty() && latest.step > *step;
+    if (is_in_progress && latest.step <= healthy)
+      error.message += fmt::format(
+          "; if the checkpoint of step {}, which was in progress, has its manifest by now, use that instead",
+          latest.step);
     break;
   }
   return error;

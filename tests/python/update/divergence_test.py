@@ -85,8 +85,7 @@ def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has
             gossip.resume(tmp_path)
             for step in gossip.steps(60):
                 if step == 42:
-                    # An error that overtakes this commit names step 20, which the rotation then removes.
-                    gossip.wait_for_checkpoint()
+                    gossip.wait_for_checkpoint()  # so that the first error cannot overtake that of step 40
                 model[0].grad = torch.full((64,), 1e9 if (step, gossip.rank) == (bad_step, 1) else 1.0)
                 optimizer.step()
 
@@ -97,6 +96,42 @@ def test_restarts_after_a_rejected_update_keep_the_checkpoint_that_the_error_has
         assert named == "40"
         assert len(list(tmp_path.glob(f"{named}/*.safetensors"))) == 3
     assert max(int(path.name) for path in tmp_path.glob("[0-9]*")) >= 53
+
+
+def reject_update(directory, bad_step, bad_peer, **settings):
+    """The checkpoint of step 40 removes that of step 20, if it is committed."""
+    model = torch.nn.ParameterList([torch.ones(64)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    settings |= {"exact_steps": 3, "checkpoint": {"every": "20 steps", "keep": 1}}
+    with gossamer.join(model, optimizer, **settings) as gossip:
+        gossip.resume(directory)
+        for step in gossip.steps(60):
+            model[0].grad = torch.full((64,), 1e9 if (step, gossip.rank) == (bad_step, bad_peer) else 1.0)
+            optimizer.step()
+
+
+def assert_names_a_complete_checkpoint(error, directory, processes):
+    named = re.findall("(?:continue from|checkpoint of) step ([0-9]+)", str(error))
+    committed = [step for step in named if (directory / step / "manifest.json").exists()]
+    assert committed, error
+    assert len(list(directory.glob(f"{committed[-1]}/*.safetensors"))) == processes
+
+
+@pytest.mark.parametrize("bad_peer", [0, 1])
+@pytest.mark.parametrize("bad_step", range(40, 45))
+def test_error_that_overtakes_a_commit_names_a_checkpoint_that_remains(bad_step, bad_peer, tmp_path):
+    network = {"compute": "100 ms", "control": "150 ms"}
+    with pytest.raises(gossamer.Error, match="diverged") as failure:
+        gossamer.simulate(lambda: reject_update(tmp_path, bad_step, bad_peer), 3, network=network)
+    assert_names_a_complete_checkpoint(failure.value, tmp_path, processes=3)
+
+
+@pytest.mark.long_except("41")
+@pytest.mark.parametrize("bad_step", range(40, 46))
+def test_error_of_a_node_names_a_checkpoint_that_remains(bad_step, tmp_path):
+    with pytest.raises(gossamer.Error, match="diverged") as failure:
+        launch(lambda: reject_update(tmp_path, bad_step, 1, node_group=gossamer.node_group(2)), 4)
+    assert_names_a_complete_checkpoint(failure.value, tmp_path, processes=4)
 
 
 @pytest.mark.long_except("pauses-15")

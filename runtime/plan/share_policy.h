@@ -1,9 +1,9 @@
 // Decides when a run with `balance: auto` divides its micro-batches anew.
 //
 // The policy assumes a speed for each peer, and keeps that assumption until the peer's recent steps clearly
-// contradict it. Jitter therefore changes nothing, however many peers there are. The shares change if the
-// members do, or if other counts would be noticeably faster at the assumed speeds. The more wrong the assumed
-// speeds are, the fewer steps it takes to contradict them.
+// contradict it. The more peers there are, the more evidence that takes, so jitter rarely changes anything.
+// The shares change if the members do, or if other counts would be noticeably faster at the assumed speeds.
+// The more wrong the assumed speeds are, the fewer steps it takes to contradict them.
 //
 // Nothing here does I/O or is thread-safe.
 #pragma once
@@ -43,9 +43,20 @@ class SharePolicy {
                                     std::span<const PeerId> members);
 
  private:
+  // In micro-batches per second.
+  struct MeasuredSpeed {
+    PeerId peer = 0;
+    double low = 0;
+    double median = 0;
+    double high = 0;
+  };
+
+  MeasuredSpeed measure_speed(PeerId peer, std::size_t members) const;
   void assume_unknown_speeds(const ShareChange& latest, std::span<const PeerId> members);
-  bool times_suffice(const ShareChange& current, std::span<const PeerId> members) const;
-  void revise_speeds(std::span<const PeerId> members);
+  std::vector<MeasuredSpeed> measure_speeds(const ShareChange& current,
+                                            std::span<const PeerId> members) const;
+  bool times_suffice(std::span<const MeasuredSpeed> measured) const;
+  void revise_speeds(std::span<const MeasuredSpeed> measured);
 
   std::vector<SpeedReport> recent_;  // by rank; joins the last few reports
   std::vector<double> speeds_;       // by rank, in a common unit; 0 if unknown

@@ -121,32 +121,43 @@ TEST(ShareChanges, AreValidatedWhenTheyArrive) {
 struct Job {
   Speeds speeds;
   std::uint32_t nominal = 8;
-  double sigma = 0.094;
+  std::vector<double> sigmas = {0.094};  // by rank, repeated as necessary
   double overhead = 0;
   std::uint64_t seed = 1;
 
   Random random{seed, Purpose::test};
   SharePolicy policy{speeds.size()};
-  ShareChange latest{0, nominal, Counts(speeds.size(), nominal)};
+  ShareChange current{0, nominal, Counts(speeds.size(), nominal)};
+  ShareChange latest = current;
+  std::size_t timed_steps = 0;
 
-  // Returns the number of changes.
+  // Lets each peer report `length` steps. Returns whether the shares are going to change.
+  bool report(std::size_t length) {
+    timed_steps += length;
+    std::vector<PeerId> members;
+    for (PeerId peer = 0; peer < speeds.size(); ++peer) {
+      if (speeds[peer] == 0) continue;
+      members.push_back(peer);
+      SpeedReport times{.count = current.count_of(peer)};
+      const double sigma = sigmas[peer % sigmas.size()];
+      while (times.seconds.size() < length)
+        times.seconds.push_back((overhead + times.count / speeds[peer]) * std::exp(sigma * random.normal()));
+      policy.add(peer, times);
+    }
+    const std::optional<ShareChange> change = policy.decide(current, latest, members);
+    if (change) latest = *change;
+    return change.has_value();
+  }
+
+  // Sends the next of the short reports with which a job begins, before any change has taken effect.
+  bool report_early() { return report(SpeedReport::next_length(timed_steps)); }
+
+  // Sends full reports, each of which takes effect at once. Returns the number of changes.
   int run(int reports) {
     int changes = 0;
     while (reports-- > 0) {
-      std::vector<PeerId> members;
-      for (PeerId peer = 0; peer < speeds.size(); ++peer) {
-        if (speeds[peer] == 0) continue;
-        members.push_back(peer);
-        SpeedReport report{.count = latest.count_of(peer)};
-        while (report.seconds.size() < SpeedReport::kSteps)
-          report.seconds.push_back((overhead + report.count / speeds[peer]) *
-                                   std::exp(sigma * random.normal()));
-        policy.add(peer, report);
-      }
-      if (const std::optional<ShareChange> change = policy.decide(latest, latest, members)) {
-        latest = *change;
-        ++changes;
-      }
+      if (report(SpeedReport::kSteps)) ++changes;
+      current = latest;
     }
     return changes;
   }
@@ -162,51 +173,20 @@ TEST(SharePolicy, IgnoresJitterAndWhatSlowsDownAllPeers) {
       Job job{.speeds = Speeds(peers, 1), .nominal = nominal};
       EXPECT_EQ(job.run(100), 0) << peers << " peers with " << nominal;
       job.speeds.assign(peers, 0.5);
-      job.sigma = 0;
+      job.sigmas = {0};
       job.overhead = 1;
       EXPECT_EQ(job.run(8), 0) << peers << " peers with " << nominal;
     }
   }
 }
 
-// The start of a job with equal shares, in which each peer has its own lognormal noise.
-struct Start {
-  static constexpr std::uint32_t kNominal = 28;
-
-  Speeds speeds;
-  std::vector<double> sigmas;
-
-  SharePolicy policy{speeds.size()};
-  ShareChange equal{0, kNominal, Counts(speeds.size(), kNominal)};
-  ShareChange latest = equal;
-  std::size_t timed_steps = 0;
-
-  // Lets each peer send its next report. Returns whether the shares change.
-  bool report(Random& random) {
-    const std::size_t length = SpeedReport::next_length(timed_steps);
-    timed_steps += length;
-    std::vector<PeerId> members;
-    for (PeerId peer = 0; peer < speeds.size(); ++peer) {
-      members.push_back(peer);
-      SpeedReport times{.count = kNominal};
-      while (times.seconds.size() < length)
-        times.seconds.push_back(std::exp(sigmas[peer] * random.normal()) / speeds[peer]);
-      policy.add(peer, times);
-    }
-    const std::optional<ShareChange> change = policy.decide(equal, latest, members);
-    if (change) latest = *change;
-    return change.has_value();
-  }
-};
-
 TEST(SharePolicy, NeedsFewerStepsTheMoreTheSpeedsDifferAndTheLessTheyVary) {
-  Random random(1, Purpose::test);
-  const auto most_steps = [&](const Speeds& speeds, double sigma) {
+  const auto most_steps = [](const Speeds& speeds, double sigma) {
     std::size_t most = 0;
-    for (int trial = 0; trial < 100; ++trial) {
-      Start start{speeds, std::vector(speeds.size(), sigma)};
-      while (!start.report(random)) continue;
-      most = std::max(most, start.timed_steps);
+    for (std::uint64_t seed = 0; seed < 100; ++seed) {
+      Job job{.speeds = speeds, .nominal = 28, .sigmas = {sigma}, .seed = seed};
+      while (!job.report_early()) continue;
+      most = std::max(most, job.timed_steps);
     }
     return most;
   };
@@ -215,26 +195,54 @@ TEST(SharePolicy, NeedsFewerStepsTheMoreTheSpeedsDifferAndTheLessTheyVary) {
   EXPECT_GE(most_steps({1.5, 1.2, 1}, 0.1), SpeedReport::kSteps);
 }
 
-TEST(SharePolicy, CorrectsAnEarlyChangeBeforeItTakesEffect) {
-  Random random(1, Purpose::test);
-  Start start{.speeds = {4, 2, 1}, .sigmas = {0, 0, 0.1}};
-  ASSERT_TRUE(start.report(random));
-  EXPECT_EQ(start.latest.counts[1], start.latest.counts[2]);  // two times say little about the last peer
-  ASSERT_TRUE(start.report(random));
-  EXPECT_GT(throughput_of(start.latest.counts, start.speeds), 0.85 * 7);
+// Equal shares reach 3/7 of the ideal throughput.
+TEST(SharePolicy, EarlyChangeIsAGainAndOneFullReportCompletesIt) {
+  const std::vector<std::vector<double>> jitters = {{0}, {0.01}, {0.05}, {0.1}, {0, 0, 0.1}, {0.1, 0, 0}};
+  for (const std::vector<double>& sigmas : jitters) {
+    for (std::uint64_t seed = 0; seed < 300; ++seed) {
+      SCOPED_TRACE(testing::PrintToString(sigmas) + " with seed " + std::to_string(seed));
+      Job job{.speeds = {4, 2, 1}, .nominal = 28, .sigmas = sigmas, .seed = seed};
+      while (job.timed_steps < SpeedReport::kSteps) {
+        if (!job.report_early()) continue;
+        ASSERT_GT(job.utilization(), 3. / 7);
+      }
+      ASSERT_GE(job.utilization(), 0.75);
+    }
+  }
 }
 
 TEST(SharePolicy, ShortReportsRarelyMistakeJitter) {
-  Random random(1, Purpose::test);
-  const std::vector<std::vector<double>> jitters = {{0.01, 0.01},  {0.1, 0.1},      {0, 0.2},
-                                                    {0, 0.1, 0.2}, {0.1, 0.1, 0.1}, std::vector(16, 0.1)};
-  for (const std::vector<double>& sigmas : jitters) {
-    int mistakes = 0;
-    for (int trial = 0; trial < 1000; ++trial) {
-      Start start{Speeds(sigmas.size(), 1), sigmas};
-      if (start.report(random) || start.report(random)) ++mistakes;
+  const std::vector<std::vector<double>> jitters = {{0.01}, {0.1}, {0, 0.2}, {0, 0.1, 0.2}};
+  for (const std::size_t peers : {2, 3, 16, 128, 1024}) {
+    const std::uint64_t trials = peers <= 16 ? 1000 : 100;
+    for (const std::vector<double>& sigmas : jitters) {
+      std::uint64_t mistakes = 0;
+      for (std::uint64_t seed = 0; seed < trials; ++seed) {
+        Job job{.speeds = Speeds(peers, 1), .nominal = 28, .sigmas = sigmas, .seed = seed};
+        if (job.report_early() || job.report_early()) ++mistakes;
+      }
+      EXPECT_LE(mistakes, trials / 50) << peers << " peers with " << testing::PrintToString(sigmas);
     }
-    EXPECT_LE(mistakes, 20) << testing::PrintToString(sigmas);
+  }
+}
+
+TEST(SharePolicy, FullReportsOfManyPeersRarelyMistakeJitter) {
+  for (const std::size_t peers : {128, 1024}) {
+    int mistakes = 0;
+    for (std::uint64_t seed = 0; seed < 20; ++seed)
+      mistakes += Job{.speeds = Speeds(peers, 1), .nominal = 28, .seed = seed}.run(10);
+    EXPECT_LE(mistakes, 4) << "of 200 reports of " << peers << " peers";
+  }
+}
+
+TEST(SharePolicy, FindsOneSlowPeerAmongManyWithOneFullReport) {
+  for (const std::size_t peers : {8, 64, 1024}) {
+    for (std::uint64_t seed = 0; seed < 20; ++seed) {
+      Job job{.speeds = Speeds(peers, 1), .nominal = 28, .seed = seed};
+      job.speeds[5] = 0.5;
+      EXPECT_EQ(job.run(1), 1) << peers << " peers with seed " << seed;
+      EXPECT_GT(job.utilization(), 0.85) << peers << " peers with seed " << seed;
+    }
   }
 }
 
@@ -263,7 +271,7 @@ TEST(SharePolicy, SettlesForAnySpeeds) {
 }
 
 TEST(SharePolicy, EqualizesStepsThatHaveAFixedCost) {
-  Job job{.speeds = {4, 1}, .nominal = 20, .sigma = 0, .overhead = 4};
+  Job job{.speeds = {4, 1}, .nominal = 20, .sigmas = {0}, .overhead = 4};
   job.run(10);
   EXPECT_NEAR(job.latest.counts[0], 32, 1);
   EXPECT_NEAR(job.latest.counts[1], 8, 1);
@@ -271,7 +279,7 @@ TEST(SharePolicy, EqualizesStepsThatHaveAFixedCost) {
 }
 
 TEST(SharePolicy, FollowsTheMembersAndRemembersTheirSpeeds) {
-  Job job{.speeds = {4, 2, 1}, .nominal = 7, .sigma = 0};
+  Job job{.speeds = {4, 2, 1}, .nominal = 7, .sigmas = {0}};
   EXPECT_EQ(job.run(2), 1);
   job.speeds[0] = 0;
   EXPECT_EQ(job.run(1), 1);

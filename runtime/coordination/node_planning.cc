@@ -76,12 +76,13 @@ Result<EarlyProposal> plan_initial_broadcast(const LocalGroup& node, ExchangeSes
 }
 
 Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, EarlyProposal proposal,
-                    std::function<Vector()> model) {
+                    std::function<Vector()> model, std::function<Time()> compute_clock) {
   Planner& planner = session.planner();
   // The processes of an elastic node learn of each other's evictions only at the end of a step. Until then,
   // they must make the same calls, so the kind of the step must not change.
   if (node.elastic) model = nullptr;
-  planner.attach({.share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
+  planner.attach({.compute_clock = std::move(compute_clock),
+                  .share_time = [&node](double seconds) { return shortest_time_in_node(node, seconds); },
                   .model = std::move(model)});
   if (!planner.needs_proposal()) return {};
   if (!proposal) {

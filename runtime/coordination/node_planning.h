@@ -21,10 +21,10 @@ using EarlyProposal = std::optional<std::string>;  // an encoded plan
 // nodes, the leaders measure their links now, so that the broadcast follows them.
 Result<EarlyProposal> plan_initial_broadcast(const LocalGroup& node, ExchangeSession& session, Vector model);
 // Call after ExchangeSession::start(). If the job needs a plan and has no `proposal`, the leaders measure
-// their links. `model` returns this process's slice. It and `node` must stay valid during the session's
-// steps.
+// their links. `model` returns this process's slice, and `compute_clock` is that of PlannedLoop. Both and
+// `node` must stay valid during the session's steps.
 Result<> begin_plan(const LocalGroup& node, ExchangeSession& session, EarlyProposal proposal,
-                    std::function<Vector()> model);
+                    std::function<Vector()> model, std::function<Time()> compute_clock);
 
 // Call after each exact step of a run that has measured its links. Errors: invalid_argument if the processes
 // have made different choices.

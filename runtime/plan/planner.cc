@@ -112,6 +112,11 @@ bool Planner::is_enabled() const {
   return options_.exchange.open.measures_links && model_size() >= kSmallestPlannedModel;
 }
 
+void Planner::attach(PlannedLoop loop) {
+  loop_ = std::move(loop);
+  restart_timer();
+}
+
 bool Planner::needs_proposal() const {
   return is_enabled() && !peers_.roster().started && !options_.former_run;
 }
@@ -123,7 +128,6 @@ Result<> Planner::connected() {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(options_.former_plan));
   forget_unfinished_timing(plan);
   restart_ramp(plan);
-  restart_timer();
   const auto guard = data_.lock();
   return apply(std::move(plan));
 }
@@ -478,20 +482,7 @@ bool Planner::can_gossip_within_step() const {
 }
 
 void Planner::restart_timer() {
-  timer_started_ = env_.clock->now();
-  waited_before_timer_ = wait_.completed_waits();
-}
-
-Duration Planner::read_timer() const {
-  const Duration waited = wait_.completed_waits() - waited_before_timer_;
-  return std::max(env_.clock->now() - timer_started_ - waited, Duration::zero());
-}
-
-void Planner::pause_timer() { timed_before_pause_ = read_timer(); }
-
-void Planner::resume_timer() {
-  restart_timer();
-  timer_started_ = timer_started_ + -timed_before_pause_;
+  if (loop_.compute_clock) timer_started_ = loop_.compute_clock();
 }
 
 Result<std::optional<double>> Planner::time_step() {
@@ -503,7 +494,8 @@ Result<std::optional<double>> Planner::time_step() {
     const auto guard = data_.lock();
     GOSSAMER_TRY(data_.stream().finish());  // the rest of a GPU's backward pass is computation too
   }
-  GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(read_timer())));
+  const Duration computed = std::max(loop_.compute_clock() - timer_started_, Duration::zero());
+  GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(computed)));
   restart_timer();
   return std::optional(shared);
 }

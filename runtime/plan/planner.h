@@ -53,6 +53,8 @@ struct SessionEnv;
 
 // What the planner needs from the training loop in the middle of a step.
 struct PlannedLoop {
+  // Reads a clock that runs only while this process computes its steps.
+  std::function<Time()> compute_clock;
   // Collective in the node. Takes this process's seconds of computation, and returns those of the peer.
   std::function<Result<double>(double)> share_time;
   // Returns the session's vector of the model. If this is null, gossip begins only between steps.
@@ -75,7 +77,7 @@ class Planner {
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
 
-  void attach(PlannedLoop loop) { loop_ = std::move(loop); }
+  void attach(PlannedLoop loop);
   // Whether this peer begins a job whose settings and model size allow a plan.
   bool needs_proposal() const;
   // Collective. Measures the links, unless all peers are on one host, and returns an encoded plan.
@@ -156,9 +158,6 @@ class Planner {
   // Call before a step waits for its exchange, with the stream of the caller's vector. If the step is being
   // timed, waits for that stream, so that a GPU's computation does not count as time on the network.
   void end_computation(void* stream);
-  // The time between these two calls, such as that of an evaluation, is not a part of the next step.
-  void pause_timer();
-  void resume_timer();
   // Call after the round of a step has begun. Includes prepare_round().
   Result<> end_gossip_step(const Stability& stability);
   // Installs the fragments of the next round. Call it before anything depends on them. It waits only if the
@@ -183,7 +182,6 @@ class Planner {
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
   void restart_timer();
-  Duration read_timer() const;
   SynchronizationOptions schedule() const { return position_.schedule(options_.exchange.synchronization); }
   bool is_asynchronous() const { return settings_.synchronization.mode == Synchronization::async; }
   void start_following();
@@ -222,9 +220,7 @@ class Planner {
   std::optional<std::uint32_t> graph_view_;  // the number of the view to which it belongs
   bool spans_hosts_ = false;                 // at the rendezvous
   std::uint64_t received_step_ = 0;          // see receive()
-  Time timer_started_;
-  Duration waited_before_timer_{};
-  Duration timed_before_pause_{};
+  Time timer_started_;                       // by PlannedLoop::compute_clock
   std::optional<std::uint64_t> last_timed_step_;
 };
 

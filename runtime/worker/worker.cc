@@ -285,7 +285,9 @@ Result<> Worker::start_session(bool resumes) {
   GOSSAMER_TRY(recovery_->start_session());
   if (!connection_->in_dry_run()) GOSSAMER_TRY(connection_->confirm_start());
   GOSSAMER_TRY(model_->gather());
-  GOSSAMER_TRY(begin_plan(env_.node, session(), proposal, [this] { return model_->slice(); }));
+  const auto read_model = [this] { return model_->slice(); };
+  const auto read_clock = [this] { return reporter_->compute_clock(); };
+  GOSSAMER_TRY(begin_plan(env_.node, session(), proposal, read_model, read_clock));
   if (session().group().joining() && !connection_->in_dry_run()) {
     GOSSAMER_TRY(share_agenda(env_.node, session(), steps()));
     GOSSAMER_TRY(progress_->balancer().read_agenda());

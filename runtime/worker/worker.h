@@ -141,7 +141,8 @@ Result<> use_node(Node& node, WorkerOptions& options);
 // For loops that have work of their own in the middle of step().
 struct StepOptions {
   // The time spent computing this step. Default: the time since the last step, excluding between_steps(),
-  // wait_within_step() and all other waits for peers. If the model is on a GPU, that GPU's time replaces it.
+  // evaluations, wait_within_step() and all other waits for peers. If the model is on a GPU, that GPU's time
+  // replaces it.
   std::optional<Duration> compute_time = {};
   // Called once the exchange has succeeded and steps() has been incremented, before any periodic check for a
   // bad update and before the metrics are recorded.

@@ -51,8 +51,7 @@ Reporter::Reporter(const RunConfig& run, const Topology& topology, const Layout&
 }
 
 Time Reporter::compute_clock() const {
-  if (!session_.attached()) return clock_.now();
-  return clock_.now() + -counters_.training_wait(session_->waited());
+  return counters_.compute_clock(session_.attached() ? session_->waited() : Duration());
 }
 
 Result<> Reporter::begin(ExchangeSession& session, std::optional<std::uint64_t> resumed) {

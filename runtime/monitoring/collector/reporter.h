@@ -110,8 +110,8 @@ class Reporter final : public SessionObserver {
   // Returns the number of epochs after `step` steps, or 0 if the length of an epoch is unknown.
   double epoch(std::uint64_t step) const { return setup_.length.epoch_at(step); }
 
-  // A clock that stands still while training waits for other peers, so that no second counts as both
-  // computing and waiting. Its readings are comparable only between two calls of started().
+  // The clock by which a step's computation is timed. It stands still during evaluations and while training
+  // waits for other peers. Its readings are comparable only within one session, from begin() on.
   Time compute_clock() const;
 
   // Returns the estimated root mean square distance of the peers' models from their average, for the last

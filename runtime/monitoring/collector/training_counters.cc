@@ -39,9 +39,9 @@ double TrainingCounters::elapsed() const {
   return earlier_.seconds + seconds(until - started_);
 }
 
-Duration TrainingCounters::training_wait(Duration session_wait) const {
-  if (evaluation_) return evaluation_->frozen.waited;
-  return session_wait - excluded_.waited;
+Time TrainingCounters::compute_clock(Duration session_wait) const {
+  if (evaluation_) return evaluation_->compute_clock;
+  return clock_.now() + -(session_wait + evaluation_time_);
 }
 
 SessionStats TrainingCounters::session_stats() const {
@@ -55,7 +55,7 @@ SessionStats TrainingCounters::host_stats() const {
   SessionStats stats = read_session_();
   stats.bytes_sent -= excluded_.bytes_sent;
   stats.bytes_received -= excluded_.bytes_received;
-  stats.waited = training_wait(stats.waited);
+  stats.waited = evaluation_ ? evaluation_->frozen.waited : stats.waited - excluded_.waited;
   if (evaluation_ && evaluation_->has_traffic) {
     stats.bytes_sent = evaluation_->frozen.bytes_sent;
     stats.bytes_received = evaluation_->frozen.bytes_received;
@@ -78,14 +78,14 @@ TrainingCounters::Totals TrainingCounters::totals() const {
 }
 
 void TrainingCounters::add_compute_time(Duration time) {
-  last_compute_time_ = std::max(Duration(), time - evaluation_time_);
-  evaluation_time_ = {};
+  last_compute_time_ = std::max(Duration(), time);
   compute_time_ += last_compute_time_;
 }
 
 void TrainingCounters::begin_evaluation() {
   if (!evaluating()) device_.suspend();
-  evaluation_ = OpenEvaluation{clock_.now(), host_stats()};
+  const Duration session_wait = read_session_ ? read_session_().waited : Duration();
+  evaluation_ = OpenEvaluation{clock_.now(), compute_clock(session_wait), host_stats()};
 }
 
 void TrainingCounters::begin_evaluation_traffic() {
@@ -103,8 +103,9 @@ TrainingCounters::EvaluationCost TrainingCounters::end_evaluation() {
                             .bytes_sent = excluded.bytes_sent - excluded_.bytes_sent};
   excluded_ = excluded;
   started_ = started_ + cost.time;
-  if (!device_.enabled()) evaluation_time_ += cost.time;
+  const Time stopped_at = evaluation_->compute_clock;
   evaluation_.reset();
+  evaluation_time_ += compute_clock(all.waited) - stopped_at;
   device_.resume();
   return cost;
 }

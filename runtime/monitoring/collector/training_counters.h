@@ -48,14 +48,13 @@ class TrainingCounters {
   SessionStats session_stats() const;
   // The same, plus the totals of earlier sessions and of a loaded checkpoint.
   SessionStats total_stats() const;
-  // Returns how long the host has waited during training, given the session's own total.
-  Duration training_wait(Duration session_wait) const;
+  // Implements Reporter::compute_clock(), given how long the session has waited in total.
+  Time compute_clock(Duration session_wait) const;
   // The step from which the totals count. It is not 0 if the run has resumed without its counters.
   std::uint64_t counted_from() const { return counted_from_; }
   void set_counted_from(std::uint64_t step) { counted_from_ = step; }
 
-  // Adds the compute time of a step. If the host has measured it, subtracts the time of the evaluations since
-  // the previous step.
+  // Adds the compute time of a step.
   void add_compute_time(Duration time);
   Duration compute_time() const { return compute_time_; }
   Duration last_compute_time() const { return last_compute_time_; }
@@ -90,6 +89,7 @@ class TrainingCounters {
 
   struct OpenEvaluation {
     Time since;
+    Time compute_clock;   // stands still until the evaluation ends
     SessionStats frozen;  // host_stats() when the evaluation or its traffic began
     bool has_traffic = false;
   };
@@ -111,7 +111,7 @@ class TrainingCounters {
 
   std::optional<OpenEvaluation> evaluation_;
   Totals excluded_;             // what evaluations have added to the current session's counters
-  Duration evaluation_time_{};  // since the last step
+  Duration evaluation_time_{};  // what all evaluations have taken, apart from their waits
 };
 
 }  // namespace gossamer

@@ -7,7 +7,6 @@
 #include "runtime/coordination/run_connection.h"
 #include "runtime/coordination/safepoint_driver.h"
 #include "runtime/monitoring/collector/reporter.h"
-#include "runtime/plan/planner.h"
 #include "runtime/state/local_model.h"
 
 namespace gossamer {
@@ -32,7 +31,6 @@ Evaluator::Evaluator(WorkerEnv env, EvaluationObserver* observer, const LifeCycl
 
 Result<bool> Evaluator::begin(Attendance attendance) {
   reporter_.begin_evaluation();
-  if (connection_.is_open()) connection_.session().planner().pause_timer();
   if (observer_) observer_->evaluation_began();
   joint_ = false;
   participants_.clear();
@@ -82,7 +80,6 @@ Result<> Evaluator::end(bool wait) {
   GOSSAMER_TRY(announce_end());
   if (jointly) GOSSAMER_TRY(wait_for_participants());
   reporter_.end_evaluation();
-  if (connection_.is_open()) connection_.session().planner().resume_timer();
   if (!observer_) return {};
   // The clock stays stopped while the observer blocks, but payloads that arrive belong to training.
   reporter_.begin_evaluation();

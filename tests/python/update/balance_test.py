@@ -206,6 +206,26 @@ def test_slow_first_step_does_not_hide_the_speeds():
     assert {tuple(counts) for counts in peers[0]["history"]} == {(7, 7, 7), (12, 6, 3)}
 
 
+def test_evaluations_do_not_make_a_peer_look_slow():
+    def run():
+        model = mlp(device="cpu")
+        optimizer = adamw(model)
+        with gossamer.join(model, optimizer, out=None, gradient_accumulation_steps=NOMINAL) as gossip:
+            for step in gossip.steps(24):
+                with gossip.averaged_model():
+                    for _ in range(5000 if gossip.rank == 1 else 0):  # polling the clock takes virtual time
+                        gossip.time()
+                optimizer.zero_grad()
+                for index in own_indices(gossip, step):
+                    summed_loss(model, index).backward()
+                optimizer.step()
+            return gossip.micro_batches
+
+    with pytest.warns(UserWarning, match="the simulated times are approximate"):
+        results = gossamer.simulate(run, 3, balance="auto", network={"compute": "10 ms"})
+    assert results.values == [NOMINAL] * 3
+
+
 @pytest.mark.long
 def test_auto_keeps_equal_shares_on_equal_machines():
     def run():

@@ -33,14 +33,18 @@ TEST(TrainingCounters, CountOnlyTrainingInAnySequenceOfEvents) {
   std::uint64_t steps = 0;
   for (int i = 0; i < 500; ++i) {
     const auto action = static_cast<Action>(random() % kActionCount);
+    const Time computed = counters->compute_clock(session.waited);
     if (action == kStep) {
       work();
+      ASSERT_EQ(counters->compute_clock(session.waited) - computed, std::chrono::seconds(1));
       ++steps;
     } else if (action == kEvaluate) {
       counters->begin_evaluation();
       counters->begin_evaluation_traffic();
       work();
+      ASSERT_EQ(counters->compute_clock(session.waited), computed);
       const TrainingCounters::EvaluationCost cost = counters->end_evaluation();
+      ASSERT_EQ(counters->compute_clock(session.waited), computed);
       ASSERT_EQ(seconds(cost.time), 2);
       ASSERT_EQ(cost.bytes_sent, 10u);
     } else if (action == kRejoin) {

@@ -26,7 +26,7 @@ from gossamer._state.state import TrainingState
 
 pytestmark = [pytest.mark.full, pytest.mark.timeout(1800)]
 
-ALGORITHMS = ["auto", "d-psgd", "ad-psgd", "choco-sgd"]
+ALGORITHMS = ["auto", "d-psgd", "ad-psgd", "choco-sgd", "balanced"]  # the last is the default with `balance`
 EVENTS = ["join", "return"]
 EXACT_STEPS = 2
 MAPPINGS = ("dict", "OrderedDict", "Counter")
@@ -144,12 +144,16 @@ class Trainee:
             "exact_steps": EXACT_STEPS,
             "out": None,
         }
+        batches_per_step = None
+        if algorithm == "balanced":
+            algorithm, batches_per_step = "auto", 4
+            settings |= {"balance": [3, 1], "gradient_accumulation_steps": batches_per_step}
         with gossamer.join(self.model, self.optimizer, algorithm, **settings) as gossip:
             gossip.register_state(scheduler=self.scheduler, teacher=self.teacher)
             data = range(10**4)
             loader = DataLoader(data, sampler=DistributedSampler(data, gossip.world_size, gossip.rank))
-            for _, batches in gossip.epochs(loader, 1000):
-                for _ in batches:
+            for _, steps in gossip.epochs(loader, 1000, batches_per_step=batches_per_step):
+                for _ in steps:
                     self.optimizer.zero_grad()
                     loss_of(self.model, gossip.step).backward()
                     self.optimizer.step()

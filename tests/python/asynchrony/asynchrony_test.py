@@ -364,6 +364,27 @@ def test_peer_that_has_jumped_into_a_later_collective_gets_a_remedy_that_works(m
     assert errors and all("call barrier() in the loop's first iteration" in error for error in errors)
 
 
+@pytest.mark.long_except("4000")
+@pytest.mark.parametrize("cut_off_ms", range(3400, 5000, 200))
+def test_peer_that_is_cut_off_around_the_first_collective_takes_part_in_the_later_ones(cut_off_ms):
+    def run():
+        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for step in session.steps(120):
+            session.exchange(model, 0.1)
+            if step in calls:
+                means.append(session.average(numpy.float32([step, session.rank])).tolist())
+        session.finish(model)
+        return means
+
+    calls = [39, 79, 119]
+    partition = {"peers": [3], "from": f"{cut_off_ms} ms", "until": f"{cut_off_ms + 6000} ms"}
+    settings = {**AD_PSGD, "membership": {"mode": "elastic"}, "timeouts": {"heartbeat": "3 s"}}
+    settings |= {"network": with_straggler(1, 3), "faults": {"partitions": [partition]}}
+    for means in gossamer.simulate(run, 4, **settings).values:
+        assert [step for step, _ in means] == calls
+        assert means[-1] == [119, 1.5]
+
+
 def test_collectives_that_a_peer_chooses_by_its_own_count_match_by_their_order():
     def run():
         session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []

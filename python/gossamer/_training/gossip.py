@@ -826,7 +826,7 @@ class Gossip:
         """
         round = operator.index(round)
         check_count("round", round, minimum=0)
-        with self._comm.guard():
+        with self._peer.guard():
             return Neighbours(*self._comm.exchange.neighbours(round))
 
     def exchange(
@@ -944,7 +944,7 @@ class Gossip:
         simulated step takes its ``compute`` time inside ``optimizer.step()``, ``end_step()`` or
         ``skip_step()``.
         """
-        with self._comm.guard():
+        with self._peer.guard():
             return self._peer.reporter.seconds()
 
     def exclude(self, ranks: Iterable[int]) -> None:

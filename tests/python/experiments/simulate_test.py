@@ -142,6 +142,24 @@ def test_virtual_time_and_bytes():
     assert seconds(bandwidth="8 MB/s", emulated_model={"parameters": 10**6}) == pytest.approx(15, rel=0.1)
 
 
+@pytest.mark.parametrize("query", ["time", "neighbours"])
+def test_evaluation_of_one_peer_may_ask_what_needs_no_other(query):
+    def run():
+        def evaluate():
+            if gossip.rank == 0:
+                answers.append(gossip.time() if query == "time" else gossip.neighbours(0))
+            return 1.0
+
+        optimizer, answers = sgd(model := scalar_model()), []
+        with gossamer.join(model, optimizer, evaluate=evaluate, evaluate_every=2) as gossip:
+            for _ in gossip.steps(6):
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+        return answers
+
+    assert gossamer.simulate(run, 3, topology="ring").values[0]
+
+
 def test_results_keep_settings_and_metrics(tmp_path):
     path = tmp_path / "a" / "ring"
     params = {"steps": 3, "topology": "complete"}

@@ -110,8 +110,8 @@ std::optional<std::uint64_t> CheckpointSaver::healthy_step() const {
 
 Error CheckpointSaver::with_way_back(Error error) const {
   if (error.code != Errc::diverged || !connection_.is_open()) return error;
-  // A single bad update can end the run before any alarm.
-  const std::uint64_t healthy = healthy_step().value_or(life_.steps());
+  // A single bad update can end the run before any alarm. No checkpoint has it, because each one is checked.
+  const std::uint64_t healthy = healthy_step().value_or(UINT64_MAX);
   if (healthy_step()) error.message += fmt::format("; the run was healthy until step {}", healthy);
   for (const std::string& root : {directory_.path(), last_directory_}) {
     if (root.empty()) continue;

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import numpy
 import pytest
 import torch
 from launching import launch
@@ -124,6 +125,22 @@ def test_error_that_overtakes_a_commit_names_a_checkpoint_that_remains(bad_step,
     with pytest.raises(gossamer.Error, match="diverged") as failure:
         gossamer.simulate(lambda: reject_update(tmp_path, bad_step, bad_peer), 3, network=network)
     assert_names_a_complete_checkpoint(failure.value, tmp_path, processes=3)
+
+
+def test_error_of_a_slow_asynchronous_peer_names_the_latest_checkpoint(tmp_path):
+    """That peer has taken only about half as many steps as the job."""
+
+    def run():
+        session = gossamer.Session(model := numpy.ones(64, numpy.float32))
+        session.resume(tmp_path)
+        for step in session.steps(140):
+            model -= 1e7 if step >= 92 and session.rank == 1 else 0.001
+            session.exchange(model, 0.01)
+
+    network = {"compute": "100 ms", "stragglers": [{"peer": 1, "factor": 3}]}
+    settings = {"algorithm": "ad-psgd", "exact_steps": 3, "checkpoint": {"every": "20 steps"}}
+    with pytest.raises(gossamer.Error, match="to continue from step 8[0-9],"):
+        gossamer.simulate(run, 3, network=network, **settings)
 
 
 @pytest.mark.long_except("41")

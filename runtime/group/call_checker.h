@@ -26,8 +26,8 @@ namespace gossamer {
 
 // The remedy for asynchronous peers that have made collective calls at different steps of a loop.
 inline constexpr std::string_view kAdviceForSkippedCalls =
-    "Asynchronous peers share the steps of a loop, and so skip step numbers. Make collective calls between "
-    "loops, or call barrier() in the loop's first iteration, after which every peer takes every step";
+    "Asynchronous peers repeat and skip step numbers. Make collective calls between loops, as in steps(100), "
+    "steps(200), ..., or at least select them by the step number, and not by a count of iterations";
 
 class CallChecker {
  public:

@@ -18,9 +18,10 @@ namespace {
 // How many steps a count may differ from the mean before a peer follows the mean. This is about the
 // error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
 constexpr double kToleratedLead = 4;
-// While the peers follow the mean, the fast ones are this many steps ahead of it, and the slow ones as many
-// behind. A fast peer thus has time to announce a collective call before a slow one would skip its step.
-constexpr std::uint64_t kDistanceFromMean = 1;
+// How many steps a fast peer runs ahead of the mean, so that the others learn in time what they may skip.
+constexpr std::uint64_t kFastPeersLead = 1;
+// How far the step numbers may fall behind the reported work before the peers skip untried ones.
+constexpr double kToleratedLag = 2;
 
 // Returns this peer's own rank if it is the only member.
 PeerId member_after_self(const Group& group) {
@@ -142,7 +143,10 @@ Result<> JobProgress::compare_loops() {
 }
 
 void JobProgress::session_started() {
-  if (shares_work()) connection_.group().set_step_offset(offset_);
+  if (!shares_work()) return;
+  connection_.group().set_step_offset(offset_);
+  noted_collectives_ = connection_.group().collectives_begun();
+  latest_collective_ = 0;
 }
 
 void JobProgress::set_step(std::uint64_t step) {
@@ -155,6 +159,7 @@ void JobProgress::set_step(std::uint64_t step) {
 
 Result<> JobProgress::resume() {
   balancer_->step_restored();
+  resumed_at_ = step();
   if (!shares_work() || life_.has_stepped()) return {};
   Group& group = connection_.group();
   // The members of an elastic run resume at a common step, which also stands for the absent ranks.
@@ -204,18 +209,36 @@ Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
 }
 
 void JobProgress::begin_iteration() {
-  if (total_ && exchanges_counts()) iteration_ = Iteration{step(), connection_.group().collectives_begun()};
+  note_collectives();
+  if (total_ && exchanges_counts()) iteration_ = step();
 }
 
 void JobProgress::end_iteration() {
-  check_for_collective();
+  note_collectives();
+  if (iteration_ && !own_first_collective_) counts_.set_tried(*iteration_);
   iteration_.reset();
 }
 
-void JobProgress::check_for_collective() {
-  if (!iteration_ || own_first_collective_ || !connection_.is_open()) return;
-  if (connection_.group().collectives_begun() > iteration_->collectives_before)
-    own_first_collective_ = iteration_->step;
+void JobProgress::note_collectives() {
+  if (!connection_.is_open()) return;
+  const std::uint64_t begun = connection_.group().collectives_begun();
+  if (std::exchange(noted_collectives_, begun) >= begun) return;
+  latest_collective_ = iteration_.value_or(step());
+  if (!own_first_collective_) own_first_collective_ = iteration_;
+}
+
+// The step with which this peer has joined or resumed. The others may be at earlier ones.
+std::uint64_t JobProgress::first_step() const {
+  return std::max(resumed_at_, connection_.session().admission().admitted_at().value_or(0));
+}
+
+// With fixed membership, calls are matched by their order, so nothing else would notice such a mismatch.
+Result<> JobProgress::check_first_collective() const {
+  if (first_collective_ < first_step() || own_first_collective_ == first_collective_) return {};
+  if (latest_collective_ <= *first_collective_) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("another peer made a collective call in step {}, but this peer only in step {}. {}",
+                          *first_collective_, latest_collective_, kAdviceForSkippedCalls));
 }
 
 Result<> JobProgress::count_step(Duration compute_time, bool in_loop) {
@@ -264,6 +287,7 @@ Result<> JobProgress::exchange_messages() {
         fmt::format("the loop makes a collective call in step {}, so all peers take every later step",
                     *first_collective_),
         "to let fast peers take over, make such calls between loops, as in steps(100), steps(200), ...");
+  GOSSAMER_TRY(check_first_collective());
   return counts_.receive(connection_.group());
 }
 
@@ -285,8 +309,7 @@ Result<> JobProgress::update() {
   own.set_job_step(step());
   if (exchanges_counts()) {
     GOSSAMER_TRY(exchange_messages());
-    GOSSAMER_TRY_ASSIGN(const std::uint64_t next, first_collective_ ? step_in_lockstep() : step_from_mean());
-    own.set_job_step(next);
+    own.set_job_step(first_collective_ ? step_in_lockstep() : step_from_mean());
   }
   GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
   set_step(leader.job_step());
@@ -309,48 +332,29 @@ std::uint64_t JobProgress::step_from_mean() {
   if (difference > kToleratedLead) follows_mean_ = true;
   if (!follows_mean_) return step();
 
-  const auto target = static_cast<std::uint64_t>(std::round(mean));
-  const std::uint64_t previous_iteration = step() - 1;
   const std::uint64_t final_iteration = *total_ - 1;
-  std::uint64_t next = step();
-  if (target >= final_iteration)
-    next = final_iteration;
-  else if (step() > target + kDistanceFromMean || step() == final_iteration)
-    next = previous_iteration;
-  else if (target > step() + kDistanceFromMean)
-    next = target - kDistanceFromMean;
-  if (next > step()) last_skipped_ = next - 1;
-  return next;
+  const std::uint64_t target = std::min(static_cast<std::uint64_t>(std::round(mean)), final_iteration);
+  if (target >= step()) return std::min(target, highest_step_to_skip_to());
+  const bool repeats = step() > target + kFastPeersLead || step() == final_iteration;
+  return repeats ? step() - 1 : step();
+}
+
+std::uint64_t JobProgress::highest_step_to_skip_to() const {
+  const auto outrun = static_cast<std::uint64_t>(std::max(counts_.reported_mean() - kToleratedLag, 0.));
+  return std::max({step(), counts_.tried_until(), outrun});
 }
 
 // Aligns this peer with the first collective call of any peer.
-Result<std::uint64_t> JobProgress::step_in_lockstep() {
-  const bool may_have_skipped_call = follows_mean_;
-  follows_mean_ = false;
-  // The members make the calls of the steps before this peer's admission without it.
-  const std::uint64_t admitted_at = connection_.session().admission().admitted_at().value_or(0);
-  if (!own_first_collective_) {
-    if (!may_have_skipped_call) return step();
-    last_skipped_.reset();
-    return std::max(*first_collective_, admitted_at);
-  }
-  if (*first_collective_ < admitted_at) return step();
-  if (last_skipped_ >= first_collective_)
-    return fail(
-        Errc::invalid_argument,
-        fmt::format("another peer made a collective call in step {}, but this peer has skipped that step "
-                    "and made one in step {}, so the calls may not match. {}",
-                    *first_collective_, *own_first_collective_, kAdviceForSkippedCalls));
-  // A loop may choose its calls by a count of its own, so the matching one may have had a higher number.
-  const std::uint64_t lead = *own_first_collective_ - *first_collective_;
-  own_first_collective_ = first_collective_;
-  return step() - lead;
+std::uint64_t JobProgress::step_in_lockstep() {
+  const bool has_followed_mean = std::exchange(follows_mean_, false);
+  if (own_first_collective_ || !has_followed_mean) return step();
+  return std::max(*first_collective_, first_step());
 }
 
 Result<> JobProgress::poll() {
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
-  check_for_collective();
+  note_collectives();
   return exchange_messages();
 }
 
@@ -360,6 +364,7 @@ Result<> JobProgress::finish() {
   if (loop_) begin_loop(UINT64_MAX);
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
+  GOSSAMER_TRY(check_first_collective());
   return counts_.stop(connection_.group(), /*reached=*/0);
 }
 

@@ -5,16 +5,18 @@
 // count". Asynchronous peers share the work instead, so that fast peers take over from slow ones: a loop of N
 // steps ends when the peers have taken N steps each on average. A peer uses its own count for as long as that
 // is within a few steps of the mean count of all peers, and no member is far behind. From then on it follows
-// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. The slow one stays
-// a little behind the fast ones, so that they have run the numbers that it skips. Every peer runs exactly
-// one iteration with the number N - 1, and ends at N.
+// the mean, so a fast peer repeats a step number now and then, and a slow one skips some. Every peer runs
+// exactly one iteration with the number N - 1, and ends at N.
+//
+// A peer skips only the numbers that another one has run without a collective call, so all peers arrive at
+// the loop's first call. That is impossible if the job advances faster than its fastest peer, as with spare
+// ranks. The peers then skip numbers that none of them has run.
 //
 // In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
 //
 //   - The loop makes a collective call, as in `if (step % 100 == 0) barrier()`, which needs all peers to see
-//     the same step numbers. The first peer to make such a call announces its step, and any peer that may
-//     have skipped that number goes back to it. One that has already made a call by then fails, because its
-//     call may not be the matching one.
+//     the same step numbers. The first peer to make such a call announces its step, and the others go there.
+//     One that has made a call at a later step instead fails, because the two may not match.
 //   - The peers' loops have different totals, as with uneven data. The mean would reach the largest total
 //     only after one peer had made up for the steps that all others lack.
 //
@@ -86,7 +88,8 @@ class JobProgress final : public Protocol {
   void save(wire::TrainingStateHeader& header) const;
   Result<> load(const wire::TrainingStateHeader& header);
 
-  // For each iteration, in this order. Errors: corrupt for a malformed message; those of the session.
+  // For each iteration, in this order. Errors: corrupt for a malformed message; invalid_argument if the
+  // peers have made the loop's first collective call in different steps; those of the session.
 
   void begin_iteration();
   // Call after the step. `in_loop` is false if no Worker::between_steps() has preceded it.
@@ -94,7 +97,6 @@ class JobProgress final : public Protocol {
   // Blocks while the known counts of the other peers are too old to tell whether the loop has ended.
   Result<> wait_for_recent_counts();
   // Decides on step() for the next iteration. All processes of a node must call it.
-  // Errors: invalid_argument if this peer has skipped the step of a collective call, and made a later one.
   Result<> update();
 
   Result<> poll() override;
@@ -102,16 +104,12 @@ class JobProgress final : public Protocol {
   Result<> finish();
 
  private:
-  // The iteration in progress.
-  struct Iteration {
-    std::uint64_t step = 0;
-    std::uint64_t collectives_before = 0;  // Group::collectives_begun() at its start
-  };
-
   bool shares_work() const;
   bool exchanges_counts() const;
   bool has_periodic_collectives() const;
-  void check_for_collective();
+  void note_collectives();
+  std::uint64_t first_step() const;
+  Result<> check_first_collective() const;
   void begin_loop(std::uint64_t end);
   void read_news();
   void adopt_findings(const PeerProgress& other);
@@ -121,7 +119,8 @@ class JobProgress final : public Protocol {
   void count_exact_step();
   Result<> exchange_messages();
   std::uint64_t step_from_mean();
-  Result<std::uint64_t> step_in_lockstep();
+  std::uint64_t highest_step_to_skip_to() const;
+  std::uint64_t step_in_lockstep();
   void warn_not_shared(std::string_view cause, std::string_view remedy);
 
   const WorkerEnv env_;
@@ -133,12 +132,14 @@ class JobProgress final : public Protocol {
   StepCounts counts_;
   std::optional<std::uint64_t> total_;
   std::int64_t offset_ = 0;       // step() minus this peer's own count
+  std::uint64_t resumed_at_ = 0;  // step() at the last resume()
   bool follows_mean_ = false;     // step() no longer goes by the own count
   bool needs_update_ = false;     // a step has been counted since the last update()
   bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total
 
-  std::optional<std::uint64_t> last_skipped_;  // the highest step number that this peer has jumped over
-  std::optional<Iteration> iteration_;
+  std::optional<std::uint64_t> iteration_;  // the step of the one in progress
+  std::uint64_t noted_collectives_ = 0;     // Group::collectives_begun() at the last note_collectives()
+  std::uint64_t latest_collective_ = 0;     // the step of this peer's latest call, also outside a loop
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
   std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
 

@@ -53,6 +53,7 @@ void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
   entries_.clear();
   for (const std::uint64_t count : steps) entries_.push_back({.steps = count});
   reached_ = 0;
+  tried_until_ = 0;
   backlogs_.clear();
   window_ = {};
 }
@@ -72,6 +73,12 @@ double StepCounts::mean(const Group& group) const {
       sum += std::fmin(entry.age / step_time, horizon());
   }
   return std::max(sum / static_cast<double>(entries_.size() - spare_ranks_), static_cast<double>(reached_));
+}
+
+double StepCounts::reported_mean() const {
+  double sum = 0;
+  for (const Entry& entry : entries_) sum += static_cast<double>(entry.steps);
+  return sum / static_cast<double>(entries_.size() - spare_ranks_);
 }
 
 double StepCounts::largest_lag(const Group& group) const {
@@ -155,6 +162,7 @@ StepCounts::Entry StepCounts::entry_of(const wire::StepCountTable& table, PeerId
 bool StepCounts::merge(const wire::StepCountTable& table, Time arrived_at) {
   bool has_changed = false;
   reached_ = std::max(reached_, table.reached());
+  tried_until_ = std::max<std::uint64_t>(tried_until_, table.tried_until());
   for (PeerId peer = 0; peer < entries_.size(); ++peer) {
     Entry entry = entry_of(table, peer);
     if (!entry.is_newer_than(entries_[peer])) continue;
@@ -191,6 +199,7 @@ Result<> StepCounts::receive(Group& group) {
 
 void StepCounts::save(wire::StepCountTable& table) const {
   table.set_reached(reached_);
+  table.set_tried_until(tried_until_);
   for (const Entry& entry : entries_) {
     table.add_steps(entry.steps);
     table.add_ages(entry.age);
@@ -200,6 +209,7 @@ void StepCounts::save(wire::StepCountTable& table) const {
 
 void StepCounts::load(const wire::StepCountTable& table) {
   reached_ = table.reached();
+  tried_until_ = table.tried_until();
   for (PeerId peer = 0; peer < entries_.size(); ++peer) entries_[peer] = entry_of(table, peer);
   window_ = {};
 }

@@ -13,6 +13,7 @@
 // thread-safe.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <limits>
 #include <map>
@@ -44,8 +45,15 @@ class StepCounts {
   // Estimates the mean over all ranks, including absent ones. A spare rank has no share of the work, so its
   // steps only add to those of the others.
   double mean(const Group& group) const;
+  // The same, but only from the steps that have been reported, which makes it a lower bound.
+  double reported_mean() const;
   // A lower bound of the number of steps by which the slowest member is behind mean(). It may be negative.
   double largest_lag(const Group& group) const;
+
+  // For each step number of the job below this one, some peer has run an iteration that made no collective
+  // call. The number spreads with the tables.
+  std::uint64_t tried_until() const { return tried_until_; }
+  void set_tried(std::uint64_t step) { tried_until_ = std::max(tried_until_, step + 1); }
 
   // Counts a step of this peer, which has computed for `compute_time`.
   void count_step(const Group& group, Duration compute_time);
@@ -93,9 +101,10 @@ class StepCounts {
   const std::size_t spare_ranks_;
   std::vector<Entry> entries_;  // by rank
   std::uint64_t reached_ = 0;   // the largest lower bound that a peer has announced
-  float step_time_ = 0;         // of this peer
-  Time step_ended_;             // the last one of this peer
-  std::size_t turn_ = 0;        // selects the next partner
+  std::uint64_t tried_until_ = 0;
+  float step_time_ = 0;   // of this peer
+  Time step_ended_;       // the last one of this peer
+  std::size_t turn_ = 0;  // selects the next partner
   std::map<PeerId, Backlog> backlogs_;
   StepWindow window_;
 };

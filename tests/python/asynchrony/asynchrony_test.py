@@ -313,15 +313,15 @@ def test_collectives_inside_a_loop_reach_every_peer(calls, mode, capfd):
     assert capfd.readouterr().err.count(SLOWEST_DECIDES) == 1
 
 
-def average_at(calls, is_due, begins_with_barrier=False):
+def average_at(calls, is_due, ends):
     """Returns the mean of the step numbers in each call, which is that number if the calls match."""
     session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
-    for step in session.steps(80):
-        if begins_with_barrier and step == 0:
-            session.barrier()
-        session.exchange(model, 0.1)
-        if len(means) < len(calls) and is_due(step, calls[len(means)]):
-            means.append(session.average(numpy.full(1, step, numpy.float32)).item())
+    for end in ends:
+        for step in session.steps(end):
+            session.exchange(model, 0.1)
+            if len(means) < len(calls) and is_due(step, calls[len(means)]):
+                means.append(session.average(numpy.float32([step])).item())
+        assert session.average(numpy.float32([-end])) == -end
     session.finish(model)
     return means
 
@@ -332,36 +332,91 @@ def test_slow_peers_do_not_jump_past_a_collective(seeds):
     for seed in seeds:
         generator = random.Random(seed)
         draw, peers = generator.choice, generator.choice([2, 3, 4, 8])
-        first = draw(range(5, 78))
+        ends = draw([[80], [40, 80], [38, 40, 80]])
+        first = draw([draw(range(5, 78)), draw(range(36, 42)), 77])
         calls, is_due = [first, first + draw([1, 2])], draw([operator.eq, operator.ge])
         slow = generator.sample(range(peers), draw([1, peers // 2]))
         network = {
             "compute": {"lognormal": "100 ms", "sigma": draw([0.01, 0.2])},
+            "control": draw(["50 us", "100 ms"]),
             "stragglers": [{"peer": peer, "factor": draw([1.3, 2, 3, 10])} for peer in slow],
         }
         settings = {**AD_PSGD, "seed": seed, "membership": {"mode": draw(["fixed", "elastic"])}}
-        run = functools.partial(average_at, calls, is_due)
+        run = functools.partial(average_at, calls, is_due, ends)
         assert gossamer.simulate(run, peers, network=network, **settings).values == [calls] * peers, seed
 
 
+@pytest.mark.long_except("38")
+@pytest.mark.parametrize("due", range(30, 40))
+def test_slow_peer_does_not_skip_the_step_in_which_the_others_validate(due):
+    def run():
+        optimizer, means = sgd(model := scalar_model()), []
+        with gossamer.join(model, optimizer) as gossip:
+            for step in gossip.steps(40):
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+                if step >= due and not means:
+                    validated_at = gossip.time() + 0.02  # polling the clock takes virtual time
+                    while gossip.time() < validated_at:
+                        pass
+                    means.append(gossip.all_reduce(float(step)))
+            return [*means, gossip.all_reduce(-1.0)]
+
+    network = {**with_straggler(1), "compute": "2 ms"}
+    assert gossamer.simulate(run, 4, network=network, **AD_PSGD).values == [[due, -1]] * 4
+
+
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
-def test_peer_that_has_jumped_into_a_later_collective_gets_a_remedy_that_works(mode):
-    """The announcement of the first call takes ten steps, in which the slow peer goes on skipping."""
-
-    def simulate(calls, **options):
-        network = {**with_straggler(1, 3), "control": "1 s"}
-        settings = {**AD_PSGD, "membership": {"mode": mode}, "network": network}
-        return gossamer.simulate(lambda: average_at(calls, operator.ge, **options), 4, **settings).values
-
-    errors = []
+def test_collectives_never_mismatch_silently_if_messages_take_ten_steps(mode):
+    """The peers underestimate the mean, and may later have to skip numbers that none of them has run."""
     for first in range(32, 44):
-        calls = [first, first + 1]
-        assert simulate(calls, begins_with_barrier=True) == [calls] * 4
+        calls, network = [first, first + 1], {**with_straggler(1, 3), "control": "1 s"}
+        run = functools.partial(average_at, calls, operator.ge, ends=[40, 80])
         try:
-            assert simulate(calls) == [calls] * 4
+            results = gossamer.simulate(run, 4, network=network, membership={"mode": mode}, **AD_PSGD)
         except gossamer.ConfigError as error:
-            errors.append(str(error))
-    assert errors and all("call barrier() in the loop's first iteration" in error for error in errors)
+            assert "Make collective calls between loops" in str(error)
+        else:
+            for means in results.values:
+                assert means == results.values[0] and all(mean.is_integer() for mean in means)
+
+
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+def test_collective_that_a_peer_selects_by_its_own_count_is_rejected(mode):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        for taken, _ in enumerate(session.steps(100)):
+            session.exchange(model, 0.1)
+            if taken == 29:
+                session.barrier()
+        session.finish(model)
+
+    with pytest.raises(gossamer.ConfigError, match="not by a count of iterations"):
+        gossamer.simulate(run, 4, network=with_straggler(1), membership={"mode": mode}, **AD_PSGD)
+
+
+@pytest.mark.long_except("43")
+@pytest.mark.parametrize("stop", range(40, 50))
+def test_peers_that_resume_at_different_steps_make_each_collective_once(stop, tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(tmp_path)
+        for taken, step in enumerate(session.steps(80)):
+            if taken == 0:
+                session.barrier()
+            session.exchange(model, 0.1)
+            if step % 10 == 0:
+                means[session.rank].append(session.average(numpy.float32([step])).item())
+            if stops and session.rank == 0 and step >= stop:
+                session.request_stop()
+        session.finish(model)
+
+    stops, means = True, [[], [], []]
+    with pytest.raises((gossamer.Error, SystemExit)):
+        gossamer.simulate(run, 3, network=with_straggler(2, 3), **AD_PSGD)
+    stops = False
+    gossamer.simulate(run, 3, network=with_straggler(2, 3), **AD_PSGD)
+    assert means == [list(range(0, 80, 10))] * 3
 
 
 @pytest.mark.long_except("4000")
@@ -383,19 +438,6 @@ def test_peer_that_is_cut_off_around_the_first_collective_takes_part_in_the_late
     for means in gossamer.simulate(run, 4, **settings).values:
         assert [step for step, _ in means] == calls
         assert means[-1] == [119, 1.5]
-
-
-def test_collectives_that_a_peer_chooses_by_its_own_count_match_by_their_order():
-    def run():
-        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
-        for taken, _ in enumerate(session.steps(100)):
-            session.exchange(model, 0.1)
-            if taken % 30 == 29:
-                means.append(session.average(numpy.full(1, taken, numpy.float32)).item())
-        session.finish(model)
-        return means
-
-    assert gossamer.simulate(run, 4, network=with_straggler(1), **AD_PSGD).values == [[29, 59, 89]] * 4
 
 
 @pytest.mark.long

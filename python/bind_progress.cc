@@ -83,7 +83,10 @@ void bind_progress(nb::module_& module) {
       "Takes whether one dataset is dealt out to all peers.");
   type.def(
       "end_iteration", [](PythonProgress& self) { self.worker().progress().end_iteration(); },
-      "Call it when the script has left the iteration that ``Worker.begin_step()`` began.");
+      "Call it when the script has completed the iteration that ``Worker.begin_step()`` began.");
+  type.def(
+      "abandon_iteration", [](PythonProgress& self) { self.worker().progress().abandon_iteration(); },
+      "Call it when the script has left that iteration, as by ``break``. Does nothing once it has ended.");
 
   type.def(
       "confirm_iteration",

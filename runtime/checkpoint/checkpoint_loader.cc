@@ -176,7 +176,7 @@ Result<> CheckpointLoader::read_algorithm_state(const StateReader& from) {
   model_.restore_step(saved.own_step);
   saver_.restore_collectives(saved.collectives);
   progress_.set_step(saved.job_step);
-  GOSSAMER_TRY(progress_.resume());
+  GOSSAMER_TRY(progress_.resume(saved.may_skip_steps));
   return saver_.start_clocks();
 }
 
@@ -196,7 +196,7 @@ Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, const Sta
   if (const std::set<PeerId>& ranks = point.manifest.excluded; point.same_config && !ranks.empty())
     GOSSAMER_TRY(connection_.session().exclude({ranks.begin(), ranks.end()}));
   progress_.set_step(position.job_step);
-  return progress_.resume();
+  return progress_.resume(position.may_skip_steps);
 }
 
 Result<> CheckpointLoader::load_weights(const std::string& directory) {
@@ -216,7 +216,7 @@ Result<> CheckpointLoader::load_weights(const std::string& directory) {
 Result<> CheckpointLoader::continue_at(std::uint64_t step) {
   model_.restore_step(step);
   GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), step));
-  GOSSAMER_TRY(progress_.resume());
+  GOSSAMER_TRY(progress_.resume(/*may_skip=*/false));
   GOSSAMER_TRY(model_.accept_weights_and_state());
   if (connection_.is_root())
     env_.log.info("continuing from step {} with the state that the script has loaded", step);

@@ -289,8 +289,10 @@ Result<> CheckpointSaver::write_training_state(StateFileWriter& file) {
 }
 
 void CheckpointSaver::write_history(const StateWriter& to) const {
-  const SavedPosition position{
-      .job_step = progress_.step(), .own_step = life_.steps(), .collectives = collectives_};
+  const SavedPosition position{.job_step = progress_.step(),
+                               .own_step = life_.steps(),
+                               .collectives = collectives_,
+                               .may_skip_steps = progress_.may_skip_steps()};
   position.save(to);
   const StateWriter history = to.scope("history");
   connection_.session().model_guard().save_scales(history);

@@ -53,12 +53,14 @@ void SavedPosition::save(const StateWriter& to) const {
   position.set_job_step(job_step);
   position.set_own_step(own_step);
   position.set_collectives(collectives);
+  position.set_may_skip_steps(may_skip_steps);
   to.message("position", position);
 }
 
 Result<SavedPosition> SavedPosition::load(const StateReader& from) {
   GOSSAMER_TRY_ASSIGN(const auto position, from.message<stored::Position>("position"));
-  return SavedPosition{position.job_step(), position.own_step(), position.collectives()};
+  return SavedPosition{position.job_step(), position.own_step(), position.collectives(),
+                       position.may_skip_steps()};
 }
 
 Inventory read_inventory(const CheckpointSource& source, Log& log) {

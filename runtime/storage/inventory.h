@@ -21,6 +21,7 @@ struct SavedPosition {
   std::uint64_t job_step = 0;     // the step of the job, as that peer knew it
   std::uint64_t own_step = 0;     // the steps that it had computed; differs if peers share the job's steps
   std::uint64_t collectives = 0;  // the number of collective calls that the program had completed
+  bool may_skip_steps = false;    // other peers would make up for steps that this one skips
 
   void save(const StateWriter& to) const;
   static Result<SavedPosition> load(const StateReader& from);  // Errors: corrupt.

@@ -28,7 +28,7 @@ Result<FinalModel> Worker::finish(const FinishOptions& options) {
 }
 
 Result<FinalModel> Worker::run_final_phases(const FinishOptions& options) {
-  progress_->end_iteration();
+  progress_->abandon_iteration();
   connection_->withdraw_state_offer();  // the state is sent at a step boundary, and none follows
   GOSSAMER_TRY(identity_->check_job());
   GOSSAMER_TRY(recovery_->end_dry_run());

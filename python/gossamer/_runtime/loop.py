@@ -375,11 +375,12 @@ class ExplicitLoop:
         try:
             yield item
             self._end_iteration(bool(self._stepped))
+            self._progress.end_iteration()
         finally:
             if self._iteration is iteration:
                 self._stepped = None
                 with contextlib.suppress(Error):  # the iteration may have ended the run
-                    self._progress.end_iteration()
+                    self._progress.abandon_iteration()
 
     def count_step(self) -> None:
         """Call before ``Worker.step()``. Raises ConfigError if the step lacks a boundary that it needs."""

@@ -83,7 +83,7 @@ Result<> Recovery::repair_during_step(Result<> status) {
 }
 
 Result<> Recovery::rejoin(Error cause) {
-  progress_.end_iteration();  // the collectives of rejoining are not the loop's
+  progress_.abandon_iteration();  // the collectives of rejoining are not the loop's
   ++rejoins_;
   const bool bad_update = cause.code == Errc::diverged;
   if (bad_update) {

@@ -54,6 +54,10 @@ std::uint64_t JobProgress::steps_taken() const {
   return counts_.steps_of(connection_.group().rank());
 }
 
+bool JobProgress::may_skip_steps() const {
+  return shares_work() && life_.has_stepped() && !assigns_steps_to_peers();
+}
+
 bool JobProgress::shares_work() const { return env_.config.synchronization.mode == Synchronization::async; }
 
 // The peers take the steps of the exact start together, and local rank 0 speaks for its node.
@@ -151,15 +155,15 @@ void JobProgress::session_started() {
 
 void JobProgress::set_step(std::uint64_t step) {
   offset_ = static_cast<std::int64_t>(step - life_.steps());
+  resumes_at_ = 0;
   balancer_->step_restored();
   if (!shares_work()) return;  // synchronous peers can compare their own counts
   if (offset_ != 0 && !first_collective_) follows_mean_ = true;
   connection_.group().set_step_offset(offset_);
 }
 
-Result<> JobProgress::resume() {
+Result<> JobProgress::resume(bool may_skip) {
   balancer_->step_restored();
-  resumed_at_ = step();
   if (!shares_work() || life_.has_stepped()) return {};
   Group& group = connection_.group();
   // The members of an elastic run resume at a common step, which also stands for the absent ranks.
@@ -170,9 +174,21 @@ Result<> JobProgress::resume() {
     own.set_own_steps(life_.steps());
     GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
     for (const auto& [peer, message] : all) steps[peer] = message.own_steps();
+    GOSSAMER_TRY_ASSIGN(resumes_at_, choose_resumed_step(may_skip));
   }
   counts_.reset(steps);
   return {};
+}
+
+// Local rank 0 decides for its node, because only it knows whether the peers' loops differ.
+Result<std::uint64_t> JobProgress::choose_resumed_step(bool may_skip) {
+  wire::WorkerMessage own;
+  own.set_job_step(step());
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_distinct(connection_.group(), own));
+  if (may_skip)
+    for (const auto& [peer, message] : all) own.set_job_step(std::max(own.job_step(), message.job_step()));
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
+  return leader.job_step();
 }
 
 void JobProgress::save(wire::TrainingStateHeader& header) const {
@@ -219,6 +235,11 @@ void JobProgress::end_iteration() {
   iteration_.reset();
 }
 
+void JobProgress::abandon_iteration() {
+  note_collectives();
+  iteration_.reset();
+}
+
 void JobProgress::note_collectives() {
   if (!connection_.is_open()) return;
   const std::uint64_t begun = connection_.group().collectives_begun();
@@ -227,14 +248,15 @@ void JobProgress::note_collectives() {
   if (!own_first_collective_) own_first_collective_ = iteration_;
 }
 
-// The step with which this peer has joined or resumed. The others may be at earlier ones.
-std::uint64_t JobProgress::first_step() const {
-  return std::max(resumed_at_, connection_.session().admission().admitted_at().value_or(0));
+// The members make the calls of the steps before this peer's admission without it.
+std::uint64_t JobProgress::admitted_at() const {
+  return connection_.session().admission().admitted_at().value_or(0);
 }
 
 // With fixed membership, calls are matched by their order, so nothing else would notice such a mismatch.
 Result<> JobProgress::check_first_collective() const {
-  if (first_collective_ < first_step() || own_first_collective_ == first_collective_) return {};
+  if (loops_differ_) return {};  // no peer skips steps, and equal numbers mean nothing
+  if (first_collective_ < admitted_at() || own_first_collective_ == first_collective_) return {};
   if (latest_collective_ <= *first_collective_) return {};
   return fail(Errc::invalid_argument,
               fmt::format("another peer made a collective call in step {}, but this peer only in step {}. {}",
@@ -301,6 +323,8 @@ Result<> JobProgress::wait_for_recent_counts() {
 }
 
 Result<> JobProgress::update() {
+  if (total_ && !life_.has_stepped() && step() < std::min(resumes_at_, *total_))
+    set_step(std::min(resumes_at_, *total_ - 1));
   if (!needs_update_) return {};
   needs_update_ = false;
   if (!total_) return {};
@@ -348,7 +372,8 @@ std::uint64_t JobProgress::highest_step_to_skip_to() const {
 std::uint64_t JobProgress::step_in_lockstep() {
   const bool has_followed_mean = std::exchange(follows_mean_, false);
   if (own_first_collective_ || !has_followed_mean) return step();
-  return std::max(*first_collective_, first_step());
+  const std::uint64_t reachable = std::max(step(), std::min(counts_.tried_until(), *total_ - 1));
+  return std::max(std::min(*first_collective_, reachable), admitted_at());
 }
 
 Result<> JobProgress::poll() {

@@ -69,9 +69,9 @@ class JobProgress final : public Protocol {
   void set_total(std::optional<std::uint64_t> total);
   // Whether the loop has such a total, and step() has reached it.
   bool has_reached_total() const { return total_ && step() >= *total_; }
-  // Optional. Call when the program has left the body of its loop, as by `break`. Later collective calls then
-  // do not count as calls of the loop.
-  void end_iteration();
+  // Optional. Call when the program has left its loop in the middle of an iteration, as by `break`. Later
+  // collective calls then do not count as calls of the loop, and no other peer skips that step.
+  void abandon_iteration();
 
   // For starting and resuming.
 
@@ -80,10 +80,14 @@ class JobProgress final : public Protocol {
   // Whether the loop of this asynchronous run is known to give each peer its own steps, so that no other peer
   // would make up for one that is skipped.
   bool assigns_steps_to_peers() const { return has_fixed_steps_ || loops_differ_; }
+  // Whether the other peers are known to make up for the steps that this one skips.
+  bool may_skip_steps() const;
   // Sets step(). Call it after this peer's own count has been restored.
   void set_step(std::uint64_t step);
-  // Collective. Continues from the counts that the peers have restored.
-  Result<> resume();
+  // Collective. Continues from the counts that the peers have restored. `may_skip` is may_skip_steps() at
+  // the time of this peer's checkpoint. If it is set, the first update() skips to the step of the furthest
+  // peer, so that all begin with the same one.
+  Result<> resume(bool may_skip);
   // These transfer the progress from a member to a joining peer. Errors: corrupt.
   void save(wire::TrainingStateHeader& header) const;
   Result<> load(const wire::TrainingStateHeader& header);
@@ -94,6 +98,8 @@ class JobProgress final : public Protocol {
   void begin_iteration();
   // Call after the step. `in_loop` is false if no Worker::between_steps() has preceded it.
   Result<> count_step(Duration compute_time, bool in_loop);
+  // Does nothing if the iteration has been abandoned.
+  void end_iteration();
   // Blocks while the known counts of the other peers are too old to tell whether the loop has ended.
   Result<> wait_for_recent_counts();
   // Decides on step() for the next iteration. All processes of a node must call it.
@@ -107,8 +113,9 @@ class JobProgress final : public Protocol {
   bool shares_work() const;
   bool exchanges_counts() const;
   bool has_periodic_collectives() const;
+  Result<std::uint64_t> choose_resumed_step(bool may_skip);
   void note_collectives();
-  std::uint64_t first_step() const;
+  std::uint64_t admitted_at() const;
   Result<> check_first_collective() const;
   void begin_loop(std::uint64_t end);
   void read_news();
@@ -132,7 +139,7 @@ class JobProgress final : public Protocol {
   StepCounts counts_;
   std::optional<std::uint64_t> total_;
   std::int64_t offset_ = 0;       // step() minus this peer's own count
-  std::uint64_t resumed_at_ = 0;  // step() at the last resume()
+  std::uint64_t resumes_at_ = 0;  // the step to which a resumed peer skips
   bool follows_mean_ = false;     // step() no longer goes by the own count
   bool needs_update_ = false;     // a step has been counted since the last update()
   bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total

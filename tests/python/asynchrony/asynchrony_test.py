@@ -397,13 +397,13 @@ def test_collective_that_a_peer_selects_by_its_own_count_is_rejected(mode):
 
 @pytest.mark.long_except("43")
 @pytest.mark.parametrize("stop", range(40, 50))
-def test_peers_that_resume_at_different_steps_make_each_collective_once(stop, tmp_path):
+def test_peers_that_stop_at_different_steps_resume_at_one_and_make_each_collective_once(stop, tmp_path):
     def run():
         session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
         session.resume(tmp_path)
         for taken, step in enumerate(session.steps(80)):
             if taken == 0:
-                session.barrier()
+                assert session.average(numpy.float32([step])) == pytest.approx(step)
             session.exchange(model, 0.1)
             if step % 10 == 0:
                 means[session.rank].append(session.average(numpy.float32([step])).item())
@@ -417,6 +417,61 @@ def test_peers_that_resume_at_different_steps_make_each_collective_once(stop, tm
     stops = False
     gossamer.simulate(run, 3, network=with_straggler(2, 3), **AD_PSGD)
     assert means == [list(range(0, 80, 10))] * 3
+
+
+@pytest.mark.long_except("42-fixed")
+@pytest.mark.parametrize("mode", ["fixed", "elastic"])
+@pytest.mark.parametrize("last", range(40, 46))
+def test_slow_peer_does_not_skip_the_step_in_which_the_others_leave_a_loop(last, mode):
+    def run():
+        session, means = gossamer.Session(model := numpy.zeros(1, numpy.float32)), []
+        for step in session.steps(100):
+            session.exchange(model, 0.1)
+            if step >= last:
+                break
+        for step in session.steps(50):
+            session.exchange(model, 0.1)
+            means.append(session.average(numpy.float32([step])).item())
+        session.finish(model)
+        return means
+
+    results = gossamer.simulate(run, 4, network=with_straggler(1), membership={"mode": mode}, **AD_PSGD)
+    assert results.values == [list(range(last + 1, 50))] * 4
+
+
+def test_collectives_in_loops_of_different_lengths_match_by_their_order():
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        total = (40, 40, 52)[session.rank]
+        for step in session.steps(total):
+            session.exchange(model, 0.1)
+            if step == total - 1:
+                mean = session.average(numpy.float32([total])).item()
+        session.finish(model)
+        return mean
+
+    results = gossamer.simulate(run, 3, network=with_straggler(1), **AD_PSGD)
+    assert results.values == pytest.approx([44] * 3)
+    assert list(results.peers.steps) == [40, 40, 52]
+
+
+def test_peers_with_different_totals_resume_at_their_own_steps(tmp_path):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        session.resume(tmp_path)
+        for step in session.steps(totals[session.rank]):
+            session.exchange(model, 0.1)
+            numbers[session.rank].append(step)
+            if stops and session.rank == 0 and step >= 30:
+                session.request_stop()
+        session.finish(model)
+
+    totals, numbers, stops = (60, 50, 40), [[], [], []], True
+    with pytest.raises((gossamer.Error, SystemExit)):
+        gossamer.simulate(run, 3, network=with_straggler(2, 3), **AD_PSGD)
+    stops = False
+    gossamer.simulate(run, 3, network=with_straggler(2, 3), **AD_PSGD)
+    assert numbers == [list(range(total)) for total in totals]
 
 
 @pytest.mark.long_except("4000")
@@ -785,6 +840,32 @@ def test_processes_of_a_node_follow_the_job_together(mode):
     fast, fast_twin, slow, slow_twin = launch(run, 4)
     assert (fast, slow) == (fast_twin, slow_twin) and fast[-1] == slow[-1] == 39
     assert len(set(fast)) < len(fast) and len(fast) + len(slow) >= 2 * (40 - 2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("totals", [(60, 60), (60, 45)], ids=str)
+def test_processes_of_a_node_resume_at_the_same_step(totals, tmp_path):
+    def run(stops):
+        optimizer, numbers = sgd(model := torch.nn.Linear(1, 1)), []
+        with gossamer.join(
+            model, optimizer, **AD_PSGD, node_group=gossamer.node_group(2), out=None
+        ) as gossip:
+            gossip.resume(tmp_path)
+            for step in gossip.steps(totals[gossip.rank // 2]):
+                numbers.append(step)
+                model(torch.rand(1, 1)).sum().backward()
+                optimizer.step()
+                time.sleep(0.02 if gossip.rank < 2 else 0.08)
+                if stops and gossip.rank == 0 and step >= 25:
+                    gossip.request_stop()
+        return numbers
+
+    with pytest.raises((gossamer.Error, SystemExit)):
+        launch(run, 4, True)
+    fast, fast_twin, slow, slow_twin = launch(run, 4, False)
+    assert (fast, slow) == (fast_twin, slow_twin) and fast[0] >= 25
+    if totals[0] == totals[1]:
+        assert slow[0] == fast[0]
 
 
 def zero_weights():

@@ -218,8 +218,12 @@ def test_epoch_uses_each_sample_once(case):
     for rank in range(processes):
         steps = steps_of(rank)
         assert [step for step, _, _ in steps] == list(range(len(steps_of(0))))
-        for (step, epoch, batches), (_, next_epoch, _) in itertools.pairwise(steps):
-            assert len(batches) == counts_in(history, step)[rank // case.node_size] or epoch != next_epoch
+        for _, of_epoch in itertools.groupby(steps, lambda record: record[1]):
+            *earlier, (_, _, last_batches) = of_epoch
+            missing = [counts_in(history, s)[rank // case.node_size] - len(b) for s, _, b in earlier]
+            # Every process needs a batch in the last step, for which the step before may have to leave one.
+            assert not any(missing[:-1])
+            assert missing[-1] == 0 or (missing[-1], len(last_batches)) == (1, 1)
 
 
 def test_equal_shares_give_each_rank_the_batches_of_its_sampler():

@@ -76,10 +76,6 @@ def changed_and_fresh(algorithm, key, factor):
 
 
 LASTING_CHANGES = list(itertools.product(SYNCHRONOUS, ["bandwidth_factor", "compute_factor"], [0.25, 4]))
-OUT_OF_PHASE = pytest.mark.xfail(
-    reason="the fresh run's peers get out of phase on a link that is nearly full, so it doubles once more",
-    raises=AssertionError,
-)
 
 
 @pytest.mark.long_except("auto-bandwidth_factor-0.25")
@@ -93,13 +89,7 @@ def test_lasting_change_ends_as_fast_as_a_fresh_plan(algorithm, key, factor):
 
 
 @pytest.mark.long_except("auto-bandwidth_factor-0.25")
-@pytest.mark.parametrize(
-    ("algorithm", "key", "factor"),
-    [
-        pytest.param(*case, marks=[OUT_OF_PHASE] if case == ("d-psgd", "compute_factor", 0.25) else [])
-        for case in LASTING_CHANGES
-    ],
-)
+@pytest.mark.parametrize(("algorithm", "key", "factor"), LASTING_CHANGES)
 def test_lasting_change_ends_with_the_first_choice_of_a_fresh_plan(algorithm, key, factor):
     changed, fresh = changed_and_fresh(algorithm, key, factor)
     assert fresh.choices() == changed.fragments[-1:]
@@ -145,16 +135,17 @@ def test_logged_settings_replay_the_changes_on_any_network(algorithm):
     def resume(gossip):
         gossip.resume("replay/100", read_only=True)
 
+    steps = 170  # the fragments fall two whole blocks of 16 steps after the links have recovered
     changes = [{"at": "10 s", "bandwidth_factor": 0.25}, {"at": "150 s", "bandwidth_factor": 4}]
-    planned = run(150, algorithm, network={"changes": changes})
+    planned = run(steps, algorithm, network={"changes": changes})
     assert planned.choices()[0] < max(planned.choices()) > planned.choices()[-1]
 
     settings = yaml.safe_load(planned.plan.partition("add ")[2])
     settings |= {"network": {"nic_bandwidth": "100 Gbit/s"}, "checkpoint": {"every": "100 steps", "keep": 9}}
-    replay = run(150, algorithm, prepare=lambda gossip: gossip.resume("replay"), **settings)
+    replay = run(steps, algorithm, prepare=lambda gossip: gossip.resume("replay"), **settings)
     assert replay.fragments == planned.fragments
     assert replay.weights == planned.weights
-    assert run(150, algorithm, prepare=resume, **settings).weights == planned.weights
+    assert run(steps, algorithm, prepare=resume, **settings).weights == planned.weights
 
 
 @pytest.mark.long_except("450000-ring")

@@ -23,6 +23,7 @@
 #include "runtime/plan/planner.h"
 #include "runtime/worker/averaging/evaluator.h"
 #include "runtime/worker/worker.h"
+#include "tests/base/timeout_scale.h"
 #include "tests/protocols/cluster.h"
 #include "tests/protocols/mutations.h"
 
@@ -229,7 +230,7 @@ class Job final : private sim::Simulation {
 
 // Makes this process die if it spins, or allocates far more than a job of this size needs.
 void limit_resources() {
-  const itimerval cpu_time{.it_value = {.tv_sec = 10}};
+  const itimerval cpu_time{.it_value = {.tv_sec = 10 * kTimeoutScale}};
   ::setitimer(ITIMER_PROF, &cpu_time, nullptr);
   std::size_t pages = 0;
   std::ifstream("/proc/self/statm") >> pages;

@@ -34,6 +34,9 @@ void bind_run_settings(nb::module_& module) {
   type.def_prop_ro(
       "algorithm", [](RunSettings& self) { return self.config().algorithm; }, "The name of the algorithm.");
   type.def_prop_ro(
+      "tuned", [](RunSettings& self) { return self.config().tuned; },
+      "Whether the update rule applies, as with the default. If not, the algorithm runs as published.");
+  type.def_prop_ro(
       "elastic", [](RunSettings& self) { return self.config().membership.mode == MembershipMode::elastic; },
       "Whether peers may leave and join during the run.");
   type.def_prop_ro(

@@ -287,6 +287,8 @@ class Worker {
   bool next_step_reads_model() const;
   // Creates the metrics record of the last step. Needed only with StepOptions::record.
   Result<> record(double lr);
+  // Adds the time and the traffic since the last step to its record, after the program has communicated.
+  void update_recorded_costs() { reporter_->records().update_costs(); }
   // Adds a value of the last step to the metrics. Ignores NaN, and does nothing in a dry run.
   //
   // A metrics record covers an interval of steps, and holds the mean of the values logged under each name.

@@ -75,6 +75,14 @@ Result<> Evaluator::gather_participants() {
   return {};
 }
 
+Result<> Evaluator::before_collective() {
+  TrainingCounters& counters = reporter_.counters();
+  if (!counters.evaluating() || counters.has_evaluation_traffic()) return {};
+  GOSSAMER_TRY(connection_.group().barrier("a collective during an evaluation"));
+  counters.begin_evaluation_traffic();
+  return {};
+}
+
 Result<> Evaluator::end(bool wait) {
   const bool jointly = wait && joint_ && reporter_.counters().evaluating();  // rejoining ends the evaluation
   GOSSAMER_TRY(announce_end());

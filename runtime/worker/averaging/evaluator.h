@@ -57,6 +57,10 @@ class Evaluator final : public Protocol {
   // Call between steps. Stops the clock of the metrics, and returns whether the evaluation is joint. Until
   // end(), each logged value is kept with its step instead of being averaged.
   Result<bool> begin(Attendance attendance);
+  // Call before each collective of the program. An evaluation that is not joint leaves all traffic to
+  // training, because other peers may still need this one's payloads. If it has a collective, they meet after
+  // all, and this attributes further traffic to it. Does nothing in any other case.
+  Result<> before_collective();
   // With `wait`, blocks until the other participants have ended too. Pass false after an error, because they
   // may be blocked in a call that this peer has skipped. Logs `evaluation_seconds` and `evaluation_bytes`.
   Result<> end(bool wait);

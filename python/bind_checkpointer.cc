@@ -118,6 +118,9 @@ void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
 }
 
 void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
+  type.def(
+      "let_framework_save", [](PythonCheckpointer& self) { self.checkpoints().let_framework_save(); },
+      "Declares that the program writes the checkpoint of a stop. Call it before ``agree_to_stop()``.");
   type.def("agree_to_stop", blocking(&Checkpointer::agree_to_stop),
            "Returns True on all peers at the same step boundary after a stop request.");
   type.def(

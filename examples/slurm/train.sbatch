@@ -24,7 +24,10 @@ if [ $# -eq 0 ]; then set -- gossamer peer examples/slurm/config.yaml; fi
 # If a task fails before it has joined, the others cannot notice, so Slurm must end them.
 export SLURM_KILL_BAD_EXIT=${SLURM_KILL_BAD_EXIT:-1}
 messages=$(mktemp) || exit
-trap 'rm -f "$messages"' EXIT
+# Each peer that stops writes the reason to this file, if its host has it.
+GOSSAMER_STOP_REASON_FILE=$(mktemp) || exit
+export GOSSAMER_STOP_REASON_FILE
+trap 'rm -f "$messages" "$GOSSAMER_STOP_REASON_FILE"' EXIT
 
 # The topology assumes that ranks follow the order of the node list. After scancel or a preemption, tee must
 # live until the tasks have saved: their last messages would be lost, and srun kills them on a broken pipe.
@@ -38,7 +41,7 @@ if [ "$status" = 143 ]; then
 fi
 
 # `gossamer stop` gives the same exit code as the signal before the time limit, but the job must not return.
-if grep -q 'the whole job was asked to stop' "$messages"; then exit "$status"; fi
+if grep -qx command "$GOSSAMER_STOP_REASON_FILE"; then exit "$status"; fi
 
 case $status in
   130 | 138) scontrol requeue "$SLURM_JOB_ID" ;;  # stopped by a signal

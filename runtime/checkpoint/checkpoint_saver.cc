@@ -33,13 +33,14 @@ std::string rollback_command(const RunConfig& config, const std::string& path) {
 
 }  // namespace
 
-CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life,
+CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life, StopState& stop,
                                  const RunConnection& connection, LocalModel& model,
                                  const JobProgress& progress, Reporter& reporter, MetricsRecorder& metrics,
                                  const CheckpointDirectory& directory, const RunIdentity& identity)
     : env_(env),
       options_(options),
       life_(life),
+      stop_(stop),
       connection_(connection),
       model_(model),
       progress_(progress),
@@ -50,7 +51,9 @@ CheckpointSaver::CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life
 
 void CheckpointSaver::attach() {
   coordinator_ = std::make_unique<CheckpointCoordinator>(
-      env_.config, connection_.session(), connection_.safepoints(), env_.node, env_.clock, env_.log);
+      env_.config, connection_.session(), connection_.safepoints(), stop_, env_.node, env_.clock, env_.log);
+  member_list_ = std::make_unique<MemberListWriter>(connection_.group(), connection_.safepoints(),
+                                                    env_.config.topology.regular_peers(), env_.log);
   if (options_.synchronous) coordinator_->make_synchronous();
   coordinator_->on_complete([this](const CheckpointStatus& status) {
     reporter_.incidents().checkpoint_completed(status.step, status.error);
@@ -59,6 +62,7 @@ void CheckpointSaver::attach() {
 
 void CheckpointSaver::detach() {
   counted_until_.reset();
+  member_list_.reset();
   coordinator_.reset();
 }
 
@@ -138,24 +142,22 @@ void CheckpointSaver::begin_step() {
 }
 
 Result<> CheckpointSaver::poll() {
-  forward_stop_request();
+  propose_requested_stop();
   connection_.safepoints().advance_to(life_.steps());
   if (life_.stage() < PeerStage::saved) GOSSAMER_TRY(coordinator_->check_stop_deadline());
   return coordinator_->poll();
 }
 
-void CheckpointSaver::forward_stop_request() {
-  if (life_.stop_requested()) coordinator_->begin_grace_period(life_.stop_requested_at());
-  if (connection_.acts_on_stop() && directory_.enabled()) coordinator_->request_stop();
+void CheckpointSaver::propose_requested_stop() {
+  if (connection_.acts_on_stop() && directory_.enabled()) coordinator_->propose_stop();
 }
 
 Result<> CheckpointSaver::save_if_due() {
-  saves_between_steps_ = true;
   count_collectives();
   // All peers must decide exactly once per step, however often their loops reach the boundary.
   if (decided_step_ == life_.steps()) return {};
   decided_step_ = life_.steps();
-  forward_stop_request();
+  propose_requested_stop();
   GOSSAMER_TRY_ASSIGN(const bool due,
                       coordinator_->should_checkpoint(progress_.step(), progress_.has_reached_total()));
   if (!due) return {};
@@ -217,7 +219,7 @@ Result<> CheckpointSaver::submit(const std::string& directory, std::uint32_t kee
 bool CheckpointSaver::can_save_emergency() {
   if (!directory_.enabled() || life_.stage() >= PeerStage::saved) return false;
   // A loop that saves only by hand can resume only at the places where it has saved.
-  const bool can_resume_here = env_.elastic() || life_.finished() || saves_between_steps_;
+  const bool can_resume_here = env_.elastic() || life_.finished() || stop_.saver() == Saver::runtime;
   if (!can_resume_here || !has_valid_state()) return false;
   // The next job would prefer a checkpoint of a ruined model to an earlier one that is intact.
   if (!connection_.session().algorithm_state().stability().is_damaged()) return true;
@@ -317,7 +319,7 @@ bool CheckpointSaver::keeps_member_list() const {
 
 void CheckpointSaver::record_members() {
   if (env_.elastic() && keeps_member_list())
-    coordinator_->record_members(directory_.path(), identity_.attempt());
+    member_list_->record_members(directory_.path(), identity_.attempt());
 }
 
 // The members may have trained on before they exited, so the list still names their disks.

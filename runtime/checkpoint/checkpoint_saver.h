@@ -15,6 +15,7 @@
 #include <string>
 
 #include "runtime/checkpoint/coordinator.h"
+#include "runtime/checkpoint/member_list_writer.h"
 #include "runtime/coordination/worker_env.h"
 
 namespace gossamer {
@@ -36,17 +37,18 @@ class CheckpointSaver final : public Protocol {
   };
 
   // The references must outlive this object.
-  CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life, const RunConnection& connection,
-                  LocalModel& model, const JobProgress& progress, Reporter& reporter,
-                  MetricsRecorder& metrics, const CheckpointDirectory& directory,
+  CheckpointSaver(WorkerEnv env, Options options, LifeCycle& life, StopState& stop,
+                  const RunConnection& connection, LocalModel& model, const JobProgress& progress,
+                  Reporter& reporter, MetricsRecorder& metrics, const CheckpointDirectory& directory,
                   const RunIdentity& identity);
 
   // Call attach() when a session has opened, and detach() before it closes.
   void attach();
   void detach();
   bool attached() const { return coordinator_ != nullptr; }
-  // Requires attached().
+  // These require attached().
   CheckpointCoordinator& coordinator() const { return *coordinator_; }
+  MemberListWriter& member_list() const { return *member_list_; }
 
   // Call when training starts or resumes. Starts the checkpoint interval, and the time of the metrics, at the
   // current step.
@@ -61,8 +63,8 @@ class CheckpointSaver final : public Protocol {
   // Advances the commit in progress, and a stop. Errors: interrupted if the other peers delay the stop for
   // too long.
   Result<> poll() override;
-  // If this process has been asked to stop, begins its grace period, and asks for a final checkpoint.
-  void forward_stop_request();
+  // If this process has been asked to stop, and the runtime has a directory, asks for a final checkpoint.
+  void propose_requested_stop();
 
   // Call at every step boundary. Saves if the peers agree that an automatic or final checkpoint is due.
   // Errors: diverged. REQUIRES: checkpoints are enabled.
@@ -87,8 +89,6 @@ class CheckpointSaver final : public Protocol {
   // other error as it is.
   Error with_way_back(Error error) const;
 
-  // Whether the loop has reached save_if_due() with checkpoints enabled.
-  bool saves_between_steps() const { return saves_between_steps_; }
   // Whether steps have been taken since the start, or since the last checkpoint in the claimed directory.
   bool has_unsaved_steps() const;
   // Whether a checkpoint was committed for this peer's early exit. begin_step() clears it.
@@ -117,6 +117,7 @@ class CheckpointSaver final : public Protocol {
   const WorkerEnv env_;
   const Options options_;
   LifeCycle& life_;
+  StopState& stop_;
   const RunConnection& connection_;
   LocalModel& model_;
   const JobProgress& progress_;
@@ -126,10 +127,10 @@ class CheckpointSaver final : public Protocol {
   const RunIdentity& identity_;
 
   std::unique_ptr<CheckpointCoordinator> coordinator_;
+  std::unique_ptr<MemberListWriter> member_list_;
   std::uint64_t saved_step_ = 0;    // of the last checkpoint in the claimed directory, or of the start
   std::uint64_t decided_step_ = 0;  // the last step for which save_if_due() has decided
   std::string last_directory_;      // of the last regular checkpoint
-  bool saves_between_steps_ = false;
   bool saved_for_exit_ = false;
   // The run's collective calls up to the last step boundary. A common checkpoint counts as one.
   std::uint64_t collectives_ = 0;

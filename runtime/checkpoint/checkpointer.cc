@@ -16,13 +16,14 @@
 
 namespace gossamer {
 
-Checkpointer::Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life,
+Checkpointer::Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life, StopState& stop,
                            const RunConnection& connection, const JobProgress& progress,
                            CheckpointDirectory& directory, RunIdentity& identity, CheckpointSaver& saver,
                            CheckpointLoader& loader, Recovery& recovery)
     : env_(env),
       overwrite_(overwrite),
       life_(life),
+      stop_(stop),
       connection_(connection),
       progress_(progress),
       directory_(directory),
@@ -190,7 +191,8 @@ Result<> Checkpointer::compare_start_steps(std::uint64_t step) {
 }
 
 Result<bool> Checkpointer::agree_to_stop() {
-  return saver_.coordinator().agree_to_stop(life_.stop_requested());
+  if (life_.stop_requested()) saver_.coordinator().propose_stop();
+  return saver_.coordinator().agree_to_stop();
 }
 
 Result<> Checkpointer::save_algorithm_state(Writer& to) { return saver_.save_algorithm_state(to); }
@@ -203,7 +205,7 @@ Result<CheckpointStatus> Checkpointer::wait() { return saver_.coordinator().wait
 
 void Checkpointer::drain() { saver_.coordinator().drain(env_.config.timeouts.stop); }
 
-bool Checkpointer::stopping() const { return saver_.coordinator().stopping(); }
+bool Checkpointer::stopping() const { return stop_.has_final_checkpoint(); }
 
 bool Checkpointer::saved_for_exit() const { return saver_.saved_for_exit(); }
 

@@ -48,6 +48,7 @@
 
 #include "runtime/checkpoint/committer.h"
 #include "runtime/checkpoint/start_plan.h"
+#include "runtime/coordination/stop_state.h"
 #include "runtime/coordination/worker_env.h"
 #include "runtime/state/training_state.h"
 
@@ -66,9 +67,9 @@ class Checkpointer {
  public:
   // `overwrite` means that the user has asked to replace a finished run; see continue_in(). The references
   // must outlive this object.
-  Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life, const RunConnection& connection,
-               const JobProgress& progress, CheckpointDirectory& directory, RunIdentity& identity,
-               CheckpointSaver& saver, CheckpointLoader& loader, Recovery& recovery);
+  Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life, StopState& stop,
+               const RunConnection& connection, const JobProgress& progress, CheckpointDirectory& directory,
+               RunIdentity& identity, CheckpointSaver& saver, CheckpointLoader& loader, Recovery& recovery);
 
   // Choosing where to save.
 
@@ -155,6 +156,8 @@ class Checkpointer {
 
   // For programs and frameworks that have their own checkpoint format.
 
+  // Declares that the program writes the checkpoint of a stop. Call it before agree_to_stop().
+  void let_framework_save() { stop_.set_saver(Saver::framework); }
   // Collective. Call between steps, in place of Worker::between_steps(). Requires fixed membership. After
   // Worker::request_stop() on any peer, returns true on all peers at the same step. They must then save their
   // state, and call Worker::leave(). Returns false despite a request if a peer has already finished.
@@ -194,6 +197,7 @@ class Checkpointer {
   const WorkerEnv env_;
   const bool overwrite_;
   const LifeCycle& life_;
+  StopState& stop_;
   const RunConnection& connection_;
   const JobProgress& progress_;
   CheckpointDirectory& directory_;

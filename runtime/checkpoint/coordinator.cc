@@ -8,13 +8,12 @@
 #include "base/message.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/storage/identity.h"
+#include "runtime/storage/member_list.h"
 #include "runtime/storage/order.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::string_view kProcessTopic = "process-file";
-constexpr std::string_view kStopNoticeTopic = "stop-notice";
 constexpr std::uint8_t kSave = PeerStatus::kSave;
 constexpr std::uint8_t kStop = PeerStatus::kStop;
 
@@ -50,10 +49,11 @@ std::uint64_t oldest_similar_step(std::uint64_t step) {
 }  // namespace
 
 CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSession& session,
-                                             SafepointDriver& safepoints, const LocalGroup& node,
-                                             const Clock& clock, Log& log)
+                                             SafepointDriver& safepoints, StopState& stop,
+                                             const LocalGroup& node, const Clock& clock, Log& log)
     : session_(session),
       safepoints_(safepoints),
+      stop_(stop),
       node_(node),
       clock_(clock),
       log_(log),
@@ -63,7 +63,6 @@ CheckpointCoordinator::CheckpointCoordinator(const RunConfig& config, ExchangeSe
       schedule_(config.checkpoint),
       stall_(config.timeouts.stall),
       stop_timeout_(config.timeouts.stop),
-      regular_peers_(config.topology.regular_peers()),
       committer_(session.group(), node, log) {}
 
 Result<> CheckpointCoordinator::start(std::uint64_t step) {
@@ -83,89 +82,54 @@ Result<> CheckpointCoordinator::finish() {
   return safepoints_.finish(/*announces=*/asynchronous_ && (changes_manifests || changes_schedule));
 }
 
-void CheckpointCoordinator::request_stop() {
-  if (std::exchange(stop_requested_, true)) return;
-  begin_grace_period(clock_.now());
-  if (!elastic_ && node_.is_leader()) safepoints_.request(kSave | kStop);
-}
-
-void CheckpointCoordinator::begin_grace_period(Time requested_at) {
-  if (grace_period_start_) return;
-  grace_period_start_ = requested_at;
-  counted_wait_ = session_.stats().waited;
-}
-
-// The peers get half of timeouts.stop to stop together. The other half is left for saving alone.
-bool CheckpointCoordinator::is_stop_overdue() const {
-  return grace_period_start_ && clock_.now() - *grace_period_start_ >= stop_timeout_ / 2;
+void CheckpointCoordinator::propose_stop() {
+  if (!stop_.propose(clock_.now())) return;
+  if (elastic_)
+    stop_.agree(clock_.now());  // it needs nobody's consent
+  else if (node_.is_leader())
+    safepoints_.request(kSave | kStop);
 }
 
 bool CheckpointCoordinator::is_agreement_overdue() const {
-  return !elastic_ && stop_requested_ && !writing_ && !stopping_ && is_stop_overdue();
+  return stop_.phase() == StopPhase::proposed && !writing_ && stop_.is_overdue(clock_.now());
 }
 
 // Peers that save together also wait for each other's disks. Starting over alone would not be faster, so only
 // a wait for tensors counts then.
 bool CheckpointCoordinator::is_delayed_by_peers(const SessionStats& stats) const {
-  const bool is_saving = writing_ || stopping_ || (stops_only_ && stop_agreed_);
+  const StopPhase begins_saving = framework_saves() ? StopPhase::agreed : StopPhase::saving;
+  const bool is_saving = writing_ || stop_.phase() >= begins_saving;
   return !is_saving || !stats.waiting_for.empty();
 }
 
 Result<> CheckpointCoordinator::check_stop_deadline() {
-  if (stops_alone()) return fail(Errc::interrupted, "asked to stop");
-  if (!grace_period_start_) return {};
+  if (stop_.phase() == StopPhase::running) return {};
+  if (stop_.is_alone()) return fail(Errc::interrupted, "asked to stop");
 
-  // A transfer on a slow link consists of many short waits, so they are added up. The time for computing is
-  // not, because a long step is no reason to give up a checkpoint from which the job resumes exactly.
   const SessionStats stats = session_.stats();
-  const Duration waited = stats.waited - std::exchange(counted_wait_, stats.waited);
-  if (is_delayed_by_peers(stats)) {
-    stop_delay_ += waited;
-    const bool is_blocked = stats.waiting > Duration::zero();
-    if (is_blocked && is_stop_overdue() && stop_delay_ >= stop_timeout_ / 4) return stop_alone();
-  }
+  const StopState::Waiting waiting{.total = stats.waited,
+                                   .is_blocked = stats.waiting > Duration::zero(),
+                                   .delays_stop = is_delayed_by_peers(stats)};
+  if (stop_.has_waited_too_long(waiting, clock_.now())) return stop_alone();
   if (elastic_) return {};
 
   // An asynchronous peer does not rely on the others even after they have arrived at the checkpoint.
-  const bool awaits_commit = stopping_ && committer_.unconfirmed() && !committer_.flushing();
+  const bool awaits_commit =
+      stop_.has_final_checkpoint() && committer_.unconfirmed() && !committer_.flushing();
   const bool saves_together = asynchronous_ && (writing_ || awaits_commit);
-  if (saves_together && stats.waiting >= stop_timeout_ / 2) return stop_alone();
+  if (saves_together && stats.waiting >= stop_.time_together()) return stop_alone();
 
   if (is_agreement_overdue() && safepoints_.is_cut_postponed()) return stop_alone();
   return {};
 }
 
 Result<> CheckpointCoordinator::stop_alone() {
-  stops_alone_ = true;
+  stop_.go_alone(clock_.now());
   log_.warn(
       "saving alone, because waiting for the other peers takes more than {:g} s, which is half of "
       "timeouts.stop",
-      seconds(stop_timeout_ / 2));
+      seconds(stop_.time_together()));
   return fail(Errc::interrupted, "asked to stop");
-}
-
-bool CheckpointCoordinator::stops_alone() {
-  if (elastic_) return stops_alone_;
-  for (const auto& [peer, bytes] : session_.group().receive(kStopNoticeTopic)) {
-    if (!parse_message<wire::StopNotice>(bytes)) {
-      session_.group().protocols().report_error(
-          {Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer)});
-      continue;
-    }
-    if (!grace_period_start_ && !stop_announced_ && node_.is_leader())
-      log_.info("stopping, because peer {} was asked to stop", peer);
-    stops_alone_ = true;
-    stop_announced_ = true;
-  }
-  return stops_alone_;
-}
-
-void CheckpointCoordinator::announce_stop_alone() {
-  if (elastic_ || std::exchange(stop_announced_, true)) return;
-  // If it is lost, the others save when they notice that this peer is gone.
-  (void)session_.group()
-      .send(kAllPeers, kStopNoticeTopic, wire::StopNotice().SerializeAsString())
-      .has_value();
 }
 
 Result<> CheckpointCoordinator::poll() {
@@ -185,90 +149,11 @@ Result<> CheckpointCoordinator::poll() {
 // otherwise complete that step without its contribution.
 Result<> CheckpointCoordinator::wait_for_release() {
   if (asynchronous_) return {};
-  const Time deadline = clock_.now() + std::min(stall_, stop_timeout_ / 2);
+  const Time deadline = clock_.now() + std::min(stall_, stop_.time_together());
   const Result<> status =
       session_.group().wait([this] { return safepoints_.members_have_caught_up(); }, deadline);
   if (!status && status.error().code == Errc::evicted) return {};  // it was about to leave anyway
   return status;
-}
-
-// A process may be admitted long before its script names the directory, and cannot save until then.
-MemberList CheckpointCoordinator::list_members(std::uint64_t attempt) const {
-  const Group& group = session_.group();
-  MemberList list{attempt, group.view(), group.members()};
-  for (const PeerId peer : list.ranks)
-    if (std::string name = process_name(group, peer); member_list_root_.empty() || on_disk_.contains(name))
-      list.processes[peer] = std::move(name);
-  return list;
-}
-
-// Returns whether another process has reported that it has written its process file.
-bool CheckpointCoordinator::receive_process_files() {
-  const std::size_t known = on_disk_.size();
-  for (const auto& [peer, bytes] : session_.group().receive(kProcessTopic)) {
-    const auto message = parse_message<wire::ProcessFile>(bytes);
-    if (message && !message->name().empty())
-      on_disk_.insert(message->name());
-    else
-      session_.group().protocols().report_error(
-          {Errc::corrupt, fmt::format("peer {} sent a malformed process name", peer)});
-  }
-  return on_disk_.size() > known;
-}
-
-void CheckpointCoordinator::record_members(const std::string& root, std::uint64_t attempt) {
-  Group& group = session_.group();
-  if (member_list_root_.empty()) {
-    if (!group.member(group.rank())) return;
-    for (const PeerId peer : group.members()) on_disk_.insert(process_name(group, peer));
-    if (group.joining()) {
-      wire::ProcessFile message;
-      message.set_name(process_name(group, group.rank()));
-      (void)group.send(kAllPeers, kProcessTopic, message.SerializeAsString()).has_value();
-    }
-  }
-  const bool has_new_process = receive_process_files();
-  if (!has_new_process && root == member_list_root_ && group.view() == member_list_.view) return;
-  safepoints_.forget_former_members();
-  member_list_root_ = root;
-  member_list_ = list_members(attempt);
-  write_members();
-}
-
-// The processes stay on the list, because the run may continue on the disk of any one of them. But a restart
-// does not wait for spare ranks, so it must not need the disk of one that stops with this peer.
-void CheckpointCoordinator::record_exit(const Exit& exit) {
-  if (member_list_root_.empty()) return;
-  safepoints_.forget_former_members();
-  member_list_ = list_members(member_list_.attempt);
-  const PeerId self = session_.group().rank();
-  const auto exits = [&](PeerId peer) {
-    return exit.run_finished || peer == self || exit.stopping.contains(peer) ||
-           (safepoints_.heard_from(peer).wants & kStop) != 0;
-  };
-  std::erase_if(member_list_.ranks, exits);
-  std::erase_if(member_list_.processes, [&](const auto& process) {
-    const PeerId peer = process.first;
-    return exit.run_finished || (exit.is_saved && peer >= regular_peers_ && peer != self && exits(peer));
-  });
-  write_members();
-  writing_members_.wait();
-}
-
-// Syncing even a small file can take seconds while a checkpoint is flushed to the same disk.
-void CheckpointCoordinator::write_members() {
-  auto write = [previous = std::move(writing_members_), root = member_list_root_,
-                rank = session_.group().rank(),
-                name = process_name(session_.group(), session_.group().rank()), list = member_list_,
-                &log = log_]() mutable {
-    const bool is_first = !previous.valid();
-    if (!is_first) previous.get();
-    if (const auto written = write_member_list(root, rank, list); !written)
-      log.warn("a restart may not know the current members: {}", written.error().message);
-    else if (is_first)
-      remove_earlier_process_files(root, name);  // this list supersedes all that name them
-  };
-  writing_members_ = std::async(std::launch::async, std::move(write));
 }
 
 // Lists the processes of the disk only if the answer of the last call no longer holds.
@@ -294,7 +179,7 @@ std::optional<SavingPeer> CheckpointCoordinator::only_peer_in(const std::string&
 
 Result<CheckpointStatus> CheckpointCoordinator::wait() {
   if (node_.elastic) return wait_within_node();
-  if (elastic_ && stopping_) return wait_alone();
+  if (elastic_ && stop_.has_final_checkpoint()) return wait_alone();
   auto result = committer_.wait();
   if (!result && result.error().code == Errc::evicted) return wait_alone();  // the next step rejoins
   return result;
@@ -343,7 +228,7 @@ bool CheckpointCoordinator::is_idle_aggregator() const {
 
 // Whether this peer should initiate a checkpoint, because its time has come. If so, restarts the interval.
 bool CheckpointCoordinator::take_interval() {
-  if (stops_only_ || schedule_.every == Duration::zero() ||
+  if (framework_saves() || schedule_.every == Duration::zero() ||
       clock_.now() - interval_start_ < schedule_.every || !is_idle_aggregator())
     return false;
   interval_start_ = clock_.now();
@@ -366,17 +251,9 @@ Result<bool> CheckpointCoordinator::should_checkpoint(std::uint64_t step, bool e
   return elastic_ ? decide_elastic(step) : decide_fixed(step, ends_loop);
 }
 
-Result<bool> CheckpointCoordinator::agree_to_stop(bool requested) {
-  stops_only_ = true;  // a framework saves at a common step, even if the algorithm is asynchronous
-  if (requested) request_stop();
-  GOSSAMER_TRY_ASSIGN(const bool due, decide_fixed(0, /*ends_loop=*/false));
-  // If a peer has finished, the framework cannot save, and the others are about to finish too.
-  if (alone_) {
-    alone_ = false;
-    stop_agreed_ = false;
-    return false;
-  }
-  return due;
+Result<bool> CheckpointCoordinator::agree_to_stop() {
+  GOSSAMER_CHECK(framework_saves(), "agree_to_stop() needs Saver::framework");
+  return decide_fixed(0, /*ends_loop=*/false);
 }
 
 // Whether an asynchronous peer should save alone. Another peer that waits in a collective of the script, for
@@ -446,25 +323,26 @@ Result<bool> CheckpointCoordinator::decide_fixed(std::uint64_t step, bool ends_l
     own.set_stop((negotiated.reasons & kStop) != 0);
     own.set_alone(negotiated.reasons != 0 && !negotiated.common);
   } else {
-    own.set_stop(stop_requested_);
+    own.set_stop(stop_.phase() >= StopPhase::proposed);
   }
   GOSSAMER_TRY_ASSIGN(const auto all, gather_in_node(node_, own));
   for (std::size_t rank = 1; rank < all.size(); ++rank)
-    if (all[rank].stop()) request_stop();
+    if (all[rank].stop()) propose_stop();
 
   const wire::CheckpointDecision& decision = all.front();
-  if (decision.stop()) {
-    stop_agreed_ = true;
-    begin_grace_period(clock_.now());  // the peer that has the request may be waiting for this one's link
-  }
+  // The peer that has the request may be waiting for this one's link.
+  if (decision.stop()) stop_.request(StopReason::peer, clock_.now());
+  // If a peer has finished, a framework cannot save, and the others are about to finish too.
+  if (decision.alone() && framework_saves()) return false;
+  if (decision.stop()) stop_.agree(clock_.now());
   alone_ = decision.alone();
   needs_cut_ = uses_cuts() && decision.save() && !decision.stop() && !decision.alone();
-  return stop_agreed_ || decision.save();
+  return stop_.phase() >= StopPhase::agreed || decision.save();
 }
 
 Result<bool> CheckpointCoordinator::decide_elastic(std::uint64_t step) {
   std::uint8_t wants = 0;
-  if (stop_requested_)
+  if (stop_.phase() >= StopPhase::agreed)
     wants = kStop;
   else if (node_.is_leader() && take_interval())
     wants = kSave;
@@ -559,10 +437,10 @@ Result<> CheckpointCoordinator::save(const std::string& root, std::uint32_t keep
   GOSSAMER_TRY(submitted);
   saved_at_ = clock_.now();
   interval_start_ = saved_at_;
-  stopping_ = elastic_ ? stop_requested_ : stop_agreed_;
-  alone_ = alone_ && stopping_;
-  if (stopping_ && elastic_) return wait_for_release();
-  if (stopping_) GOSSAMER_TRY(committer_.wait());
+  const bool is_final = stop_.note_checkpoint();
+  alone_ = alone_ && is_final;
+  if (is_final && elastic_) return wait_for_release();
+  if (is_final) GOSSAMER_TRY(committer_.wait());
   return {};
 }
 

@@ -1,7 +1,7 @@
 // Decides with the other peers when to save a checkpoint and when to stop, and then saves it.
 //
-// Each process has one CheckpointCoordinator for each session. It applies the checkpoint schedule and stop
-// requests, uses the SafepointDriver to agree on a step, and hands the written file to a
+// Each process has one CheckpointCoordinator for each session. It applies the checkpoint schedule and the
+// StopState, uses the SafepointDriver to agree on a step, and hands the written file to a
 // CheckpointCommitter, which completes the checkpoint in the background. After every step, the owner calls:
 //
 //   poll_group();
@@ -28,14 +28,12 @@
 #pragma once
 
 #include <functional>
-#include <future>
-#include <set>
 
 #include "runtime/checkpoint/committer.h"
 #include "runtime/config/run_config.h"
 #include "runtime/coordination/safepoint_driver.h"
+#include "runtime/coordination/stop_state.h"
 #include "runtime/session/session.h"
-#include "runtime/storage/member_list.h"
 
 namespace gossamer {
 
@@ -52,16 +50,9 @@ class CheckpointCoordinator {
     std::function<Result<>()> capture;
   };
 
-  // How a member of an elastic run exits.
-  struct Exit {
-    bool run_finished = false;
-    bool is_saved = false;           // this peer has committed a checkpoint of its last step
-    std::set<PeerId> stopping = {};  // members that are about to stop, even if they have not announced a step
-  };
-
   // The references must outlive this object.
   CheckpointCoordinator(const RunConfig& config, ExchangeSession& session, SafepointDriver& safepoints,
-                        const LocalGroup& node, const Clock& clock, Log& log);
+                        StopState& stop, const LocalGroup& node, const Clock& clock, Log& log);
 
   // ---- Life cycle.
 
@@ -114,44 +105,18 @@ class CheckpointCoordinator {
     committer_.on_complete(std::move(callback));
   }
 
-  // ---- Stopping.
+  // ---- Stopping. These methods advance the StopState.
 
-  // Requests a final checkpoint, after which all peers stop or, in an elastic run, only this one.
-  void request_stop();
-  // Whether the final checkpoint has been started.
-  bool stopping() const { return stopping_; }
+  // Asks for a final checkpoint, after which all peers stop or, in an elastic run, only this one.
+  void propose_stop();
   // Whether the training loop should end now.
-  bool should_stop() const { return stopping_ && (elastic_ || !committer_.busy()); }
-  // Begins the grace period, timeouts.stop, at `requested_at`, unless it has begun. It applies even if there
-  // is no final checkpoint.
-  void begin_grace_period(Time requested_at);
-  // Call while the session waits. Fails with Errc::interrupted once half of the grace period has passed, and
-  // a quarter of it was spent waiting for other peers, or once one of them has called announce_stop_alone().
-  // The owner must then save without communication.
+  bool should_stop() const { return stop_.has_final_checkpoint() && (elastic_ || !committer_.busy()); }
+  // Call while the session waits. Fails with Errc::interrupted if the stop is, or now enters, the phase
+  // `alone`. The owner must then save without communication.
   Result<> check_stop_deadline();
-  // Whether this peer has to save alone, because it has given up waiting, or another peer has said that it
-  // has. Reads those announcements.
-  bool stops_alone();
-  // Whether half of the grace period has passed.
-  bool is_stop_overdue() const;
-  // Tells the other peers of a fixed run that this one is about to leave because of a stop request.
-  void announce_stop_alone();
-  // Replaces should_checkpoint() if the membership is fixed and a framework writes the checkpoints. After any
-  // peer has passed `requested`, it returns true on all peers at the same step. Node-collective.
-  Result<bool> agree_to_stop(bool requested);
-  // Whether agree_to_stop() is in use.
-  bool stops_only() const { return stops_only_; }
-
-  // ---- Elastic membership: the list on disk that tells a restart whose checkpoints it needs
-  // (member_list.h). `attempt` identifies this start of the job.
-
-  // Returns the current members, and those of their processes that have called write_process_file().
-  MemberList list_members(std::uint64_t attempt) const;
-  // Updates this peer's list in `root` in the background, if the members have changed.
-  // REQUIRES: this process has called write_process_file() there.
-  void record_members(const std::string& root, std::uint64_t attempt);
-  // Removes this peer and the other exiting members from the list, and waits until it is on disk.
-  void record_exit(const Exit& exit);
+  // Replaces should_checkpoint() if the membership is fixed and the Saver is a framework. After any peer has
+  // called propose_stop(), it returns true on all peers at the same step. Node-collective.
+  Result<bool> agree_to_stop();
 
  private:
   // The schedule.
@@ -161,13 +126,14 @@ class CheckpointCoordinator {
   bool is_save_overdue(std::uint64_t step) const;
 
   // Stopping.
+  bool framework_saves() const { return stop_.saver() == Saver::framework; }
   bool is_agreement_overdue() const;
   bool is_delayed_by_peers(const SessionStats& stats) const;
   Result<> stop_alone();
   bool is_committed(const std::string& root, const Manifest& manifest) const;
 
   // Fixed membership.
-  bool uses_cuts() const { return asynchronous_ && !stops_only_; }
+  bool uses_cuts() const { return asynchronous_ && !framework_saves(); }
   Result<bool> decide_fixed(std::uint64_t step, bool ends_loop);
   Result<BoundaryDecision> negotiate(std::uint64_t step, bool ends_loop);
   void give_up_if_unconfirmed(std::uint64_t step);
@@ -182,8 +148,6 @@ class CheckpointCoordinator {
   Result<CheckpointStatus> wait_alone();
   Result<CheckpointStatus> wait_within_node();
   void list_training_members(Manifest& manifest);
-  bool receive_process_files();
-  void write_members();
   SavingPeer saving_peer() const { return {session_.group().rank(), node_.size}; }
   bool shares_disk_with_lower_rank(const std::string& root);
   std::optional<SavingPeer> only_peer_in(const std::string& root);
@@ -192,6 +156,7 @@ class CheckpointCoordinator {
 
   ExchangeSession& session_;
   SafepointDriver& safepoints_;
+  StopState& stop_;
   const LocalGroup& node_;
   const Clock& clock_;
   Log& log_;
@@ -201,7 +166,6 @@ class CheckpointCoordinator {
   const CheckpointOptions& schedule_;
   const Duration stall_;
   const Duration stop_timeout_;
-  const std::size_t regular_peers_;  // the ranks from here on are spare ones
   CheckpointCommitter committer_;
 
   // The schedule.
@@ -224,24 +188,8 @@ class CheckpointCoordinator {
   std::optional<std::uint64_t> requested_at_;  // elastic: the step of the peer that asked for it
   bool writing_ = false;                       // save() is writing the state
 
-  // Stopping.
-  bool stop_requested_ = false;
-  std::optional<Time> grace_period_start_;
-  Duration stop_delay_{};    // for how long other peers have delayed this one since then
-  Duration counted_wait_{};  // SessionStats::waited when that was last updated
-  bool stops_alone_ = false;
-  bool stop_announced_ = false;  // by this peer or another
   // The root and the manifest of an emergency checkpoint that lacks the files of other processes.
   std::optional<std::pair<std::string, Manifest>> incomplete_;
-  bool stop_agreed_ = false;  // the next checkpoint is the final one
-  bool stopping_ = false;
-  bool stops_only_ = false;
-
-  // The member list.
-  std::string member_list_root_;  // empty until record_members() is called
-  MemberList member_list_;
-  std::set<std::string> on_disk_;  // the processes that are known to have written their process file
-  std::future<void> writing_members_;
   std::optional<PeerId> disk_partner_;  // what shares_disk_with_lower_rank() has last found
 };
 

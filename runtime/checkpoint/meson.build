@@ -10,6 +10,7 @@ checkpoint_sources = files(
   'framework_job.cc',
   'job_checker.cc',
   'member_directories.cc',
+  'member_list_writer.cc',
   'restartable_job.cc',
   'resume.cc',
   'run_identity.cc',

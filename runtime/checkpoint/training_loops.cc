@@ -107,7 +107,7 @@ void TrainingLoops::save_end_of_run() {
 }
 
 void TrainingLoops::record_finished() {
-  saver_.coordinator().record_exit({.run_finished = true});
+  saver_.member_list().record_exit({.run_finished = true});
   // The previous job may have failed between its last checkpoint and the final model. This one has then taken
   // no step, and so has not marked the run itself.
   if (life_.resumed_step() && is_after_loop()) identity_.inherit_run_marker();

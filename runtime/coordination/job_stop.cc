@@ -1,5 +1,6 @@
 #include "runtime/coordination/job_stop.h"
 
+#include <fcntl.h>
 #include <fmt/format.h>
 #include <unistd.h>
 
@@ -7,13 +8,18 @@
 #include <filesystem>
 #include <thread>
 
+#include "base/environment.h"
 #include "base/file.h"
+#include "base/file_descriptor.h"
+#include "base/message.h"
+#include "runtime/coordination/worker.pb.h"
 #include "runtime/monitoring/collector/output_dir.h"
 
 namespace gossamer {
 namespace {
 
 constexpr std::string_view kJobStopTopic = "job-stop";
+constexpr std::string_view kStopNoticeTopic = "stop-notice";
 // All peers may look at the same file system.
 constexpr Duration kStopFileInterval = std::chrono::seconds(2);
 // For how long the command waits until a peer takes its request.
@@ -28,6 +34,16 @@ void remove_expired_request(const std::string& file) {
   const auto written = std::filesystem::last_write_time(file, error);
   if (!error && std::filesystem::file_time_type::clock::now() - written > kStopRequestLifetime)
     ::unlink(file.c_str());
+}
+
+std::string_view reason_line(StopReason reason) {
+  switch (reason) {
+    case StopReason::none: break;
+    case StopReason::signal: return "signal\n";
+    case StopReason::command: return "command\n";
+    case StopReason::peer: return "peer\n";
+  }
+  return "";
 }
 
 }  // namespace
@@ -50,11 +66,58 @@ Result<> JobStop::answer() {
   if ((confirmed_.empty() && !has_request) || is_stopping_.exchange(true)) return {};
   if (has_request || is_spare(group_->rank()))
     (void)group_->send(kAllPeers, kJobStopTopic, "stop").has_value();  // it is small enough
-  env_.log.info("the whole job was asked to stop");  // examples/slurm/train.sbatch looks for this line
+  env_.log.info("the whole job was asked to stop");
+  report(StopReason::command);
   // A peer that a launcher restarts while this one completes its step must not continue the job.
   group_->greet_joiners(kJobStopTopic, "stop");
   request_own_stop();
   return {};
+}
+
+Result<> JobStop::poll() {
+  GOSSAMER_TRY(answer());
+  update();
+  return {};
+}
+
+void JobStop::update() {
+  if (life_.stop_requested())
+    stop_.request(is_stopping_ ? StopReason::command : StopReason::signal, life_.stop_requested_at());
+  if (!env_.elastic()) receive_notices();
+  if (stop_.reason() != StopReason::none) report(stop_.reason());
+}
+
+void JobStop::receive_notices() {
+  for (const auto& [peer, bytes] : group_->receive(kStopNoticeTopic)) {
+    if (!parse_message<wire::StopNotice>(bytes)) {
+      group_->protocols().report_error(
+          {Errc::corrupt, fmt::format("peer {} sent a malformed stop notice", peer)});
+      continue;
+    }
+    if (stop_.phase() == StopPhase::running && env_.node.is_leader())
+      env_.log.info("stopping, because peer {} was asked to stop", peer);
+    stop_.go_alone(env_.clock.now());
+    is_alone_announced_ = true;
+  }
+}
+
+void JobStop::announce_alone() {
+  if (env_.elastic() || std::exchange(is_alone_announced_, true)) return;
+  // If it is lost, the others save when they notice that this peer is gone.
+  (void)group_->send(kAllPeers, kStopNoticeTopic, wire::StopNotice().SerializeAsString()).has_value();
+}
+
+// The file is not created, because it may be on a disk that only the batch script's host has.
+void JobStop::report(StopReason reason) {
+  const auto lock = group_->exclude_background();
+  if (env_.config.simulated || !env_.node.is_leader()) return;
+  if (reported_ == reason || reported_ == StopReason::command) return;
+  reported_ = reason;
+  const std::string path(value_of(process_environment(), kStopReasonVariable));
+  const FileDescriptor file(::open(path.c_str(), O_WRONLY | O_APPEND | O_NONBLOCK | O_CLOEXEC));
+  const std::string_view line = reason_line(reason);
+  if (file && ::write(file.number(), line.data(), line.size()) < 0)
+    env_.log.warn("cannot write the reason for the stop to {}", path);
 }
 
 void JobStop::step_ended() {

@@ -60,6 +60,7 @@ class LifeCycle {
   Time step_started() const { return step_started_; }
   void set_step_started(Time time) { step_started_ = time; }
 
+  // This is only the flag that a signal handler can set. JobStop passes it on to the StopState.
   void request_stop(Time now) {
     if (stop_requested_) return;
     stop_requested_at_ = now;

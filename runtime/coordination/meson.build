@@ -10,6 +10,7 @@ coordination_sources = files(
   'run_connection.cc',
   'safepoint_coordinator.cc',
   'safepoint_driver.cc',
+  'stop_state.cc',
   'progress/balancer.cc',
   'progress/job_progress.cc',
   'progress/loop_totals.cc',

@@ -111,7 +111,8 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   };
 
   life_ = std::make_unique<LifeCycle>();
-  job_stop_ = std::make_unique<JobStop>(env_, *life_);
+  stop_ = std::make_unique<StopState>(config.timeouts.stop);
+  job_stop_ = std::make_unique<JobStop>(env_, *life_, *stop_);
   reporter_ = std::make_unique<Reporter>(config, *topology_, full_layout_, reporter_setup(), clock, log);
 
   const RunConnection::Options joining{
@@ -129,7 +130,7 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   totals_ = std::make_unique<LoopTotals>();
   const CheckpointSaver::Options saving{.full_layout = full_layout_,
                                         .synchronous = options_.synchronous_checkpoints};
-  saver_ = std::make_unique<CheckpointSaver>(env_, saving, *life_, *connection_, *model_, *progress_,
+  saver_ = std::make_unique<CheckpointSaver>(env_, saving, *life_, *stop_, *connection_, *model_, *progress_,
                                              *reporter_, *metrics_, *directory_, *identity_);
   loader_ = std::make_unique<CheckpointLoader>(env_, options_.reporter.length, *life_, *connection_, *model_,
                                                *progress_, *reporter_, *identity_, *totals_, *saver_);
@@ -141,15 +142,17 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
                                     .start = [this] { return start(model_->state()); }};
   recovery_ = std::make_unique<Recovery>(env_, rejoining, *life_, *connection_, *model_, *progress_,
                                          *reporter_, *identity_, *saver_, *loader_, *follower_);
-  checkpoints_ = std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *connection_, *progress_,
-                                                *directory_, *identity_, *saver_, *loader_, *recovery_);
+  checkpoints_ =
+      std::make_unique<Checkpointer>(env_, options_.overwrite, *life_, *stop_, *connection_, *progress_,
+                                     *directory_, *identity_, *saver_, *loader_, *recovery_);
   loops_ = std::make_unique<TrainingLoops>(env_, *life_, *connection_, *progress_, *reporter_, *directory_,
                                            *identity_, *totals_, *saver_);
 
-  departure_ = std::make_unique<Departure>(env_, *life_, *connection_, *model_, *reporter_, *metrics_,
+  departure_ = std::make_unique<Departure>(env_, *life_, *stop_, *connection_, *model_, *reporter_, *metrics_,
                                            *directory_, *saver_, *job_stop_);
-  emergency_exit_ = std::make_unique<EmergencyExit>(env_, *life_, *connection_, *reporter_, *directory_,
-                                                    *identity_, *saver_, *loops_, *departure_);
+  emergency_exit_ =
+      std::make_unique<EmergencyExit>(env_, *life_, *stop_, *job_stop_, *connection_, *reporter_, *directory_,
+                                      *identity_, *saver_, *loops_, *departure_);
   const bool prints_results = options_.reporter.output == ProgressOutput::exclusive;
   finalizer_ = std::make_unique<Finalizer>(env_, prints_results, *life_, *connection_, *model_, *reporter_,
                                            *metrics_, *departure_);
@@ -342,8 +345,7 @@ std::uint64_t Worker::last_announced_step() const { return progress_->balancer()
 std::string_view Worker::loop_requirement() const {
   if (env_.elastic()) return "membership.mode: elastic";
   if (checkpoints_->requested()) return "checkpoint.every";
-  // A framework handles stop requests through Checkpointer::agree_to_stop().
-  const bool can_stop = saver_->coordinator().stops_only() || emergency_exit_->keeps_weights_on_stop();
+  const bool can_stop = stop_->saver() == Saver::framework || emergency_exit_->keeps_weights_on_stop();
   if (life_->stop_requested() && !can_stop) return "request_stop()";
   return "";
 }
@@ -355,7 +357,7 @@ Result<bool> Worker::between_steps() {
   const bool is_fixed_node = env_.node.size > 1 && !env_.elastic();
   progress_->end_iteration();
   GOSSAMER_TRY(identity_->check_job());
-  saver_->forward_stop_request();
+  saver_->propose_requested_stop();
   GOSSAMER_TRY(model_->load_pending_state());
   if (connection_->in_dry_run()) {
     GOSSAMER_TRY_ASSIGN(const bool continues_alone, recovery_->continues_dry_run());
@@ -375,6 +377,7 @@ Result<bool> Worker::between_steps() {
   GOSSAMER_TRY(progress_->update());
 
   if (checkpoints_->enabled()) {
+    stop_->set_saver(Saver::runtime);
     GOSSAMER_TRY(recovery_->repair(saver_->save_if_due()));
   } else {
     bool stops = false;
@@ -383,11 +386,10 @@ Result<bool> Worker::between_steps() {
     } else if (!is_repeated) {
       GOSSAMER_TRY_ASSIGN(stops, confirm_step_in_node());
     }
-    const bool framework_saves = saver_->coordinator().stops_only();
-    if (stops && !framework_saves) return fail(Errc::interrupted, "asked to stop");
+    if (stops && stop_->saver() != Saver::framework) return fail(Errc::interrupted, "asked to stop");
   }
   // A resumed script may enter a collective before its next step, while others still need this peer's model.
-  if (!env_.elastic() && steps() > 0 && !checkpoints_->stopping())
+  if (!env_.elastic() && steps() > 0 && !stop_->has_final_checkpoint())
     GOSSAMER_TRY(session().algorithm_state().offer(model_->slice()));
   life_->set_step_started(reporter_->compute_clock() + -computed);  // this call is not compute time
   return !saver_->coordinator().should_stop();
@@ -490,7 +492,7 @@ Result<Worker::Confirmation> Worker::exchange_and_confirm(const Step& step) {
   if (status) status = exchange(step.lr, step.compute_time);
   GOSSAMER_TRY(env_.node.agree(std::move(status)));
 
-  const bool saves = saver_->saves_between_steps() || emergency_exit_->keeps_weights_on_stop();
+  const bool saves = stop_->saver() == Saver::runtime || emergency_exit_->keeps_weights_on_stop();
   if (env_.elastic() || !saves) return Confirmation();
   GOSSAMER_TRY_ASSIGN(const bool stop_requested, confirm_step_in_node());
   return Confirmation{.is_given = true, .stop_requested = stop_requested};
@@ -509,7 +511,7 @@ Result<> Worker::check_update() {
 // A plain loop has no step boundary at which it could handle events or stop.
 Result<> Worker::end_plain_step(bool stop_requested) {
   GOSSAMER_TRY(poll());
-  if (stop_requested && !saver_->coordinator().stops_only()) return fail(Errc::interrupted, "asked to stop");
+  if (stop_requested && stop_->saver() != Saver::framework) return fail(Errc::interrupted, "asked to stop");
   return {};
 }
 
@@ -681,7 +683,10 @@ void Worker::keep_weights_on_stop(WeightsOnStop weights) {
   emergency_exit_->keep_weights_on_stop(std::move(weights));
 }
 
-bool Worker::stops_alone() const { return saver_->attached() && saver_->coordinator().stops_alone(); }
+bool Worker::stops_alone() const {
+  if (saver_->attached()) job_stop_->update();
+  return stop_->is_alone();
+}
 
 bool Worker::is_out_of_step() const { return emergency_exit_->is_out_of_step(); }
 

@@ -89,6 +89,7 @@ class NormExchange;
 class Recovery;
 class RunConnection;
 class RunIdentity;
+class StopState;
 class TrainingLoops;
 
 struct WorkerOptions {
@@ -452,6 +453,7 @@ class Worker {
 
   // The parts are never null. Each holds references only to parts above it.
   std::unique_ptr<LifeCycle> life_;
+  std::unique_ptr<StopState> stop_;
   std::unique_ptr<JobStop> job_stop_;
   std::unique_ptr<Reporter> reporter_;
   std::unique_ptr<RunConnection> connection_;

@@ -75,7 +75,9 @@ class Case {
     Log log = Log::silent();
     const std::atomic<bool> stop = false;
     SafepointDriver safepoints(config_, self.session().group(), self.clock(), stop);
-    CheckpointCoordinator coordinator(config_, self.session(), safepoints, group, self.clock(), log);
+    StopState stop_state(config_.timeouts.stop);
+    CheckpointCoordinator coordinator(config_, self.session(), safepoints, stop_state, group, self.clock(),
+                                      log);
     coordinator.make_synchronous();
     self.poll = [&] { return coordinator.poll(); };
     bool changed = false, shows_recovery = false;

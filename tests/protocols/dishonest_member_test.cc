@@ -207,6 +207,7 @@ class Job final : private sim::Simulation {
       GOSSAMER_TRY(worker.evaluator().end(/*wait=*/true));
     }
     if (worker.steps() == kStoppedStep && peer.id == 1) worker.request_stop();
+    worker.checkpoints().let_framework_save();
     return worker.checkpoints().agree_to_stop();
   }
 

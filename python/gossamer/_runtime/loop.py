@@ -269,6 +269,7 @@ class ExplicitLoop:
         """The boundary of a loop that a framework saves. A stop calls ``save`` and raises SystemExit."""
         if not self._has_framework_loop:
             self._has_framework_loop = True
+            getattr(self._checkpointer, "let_framework_save", int)()
             self._signals.install()
         with self._peer.guard(recoverable=False):
             stops = self._checkpointer.agree_to_stop()

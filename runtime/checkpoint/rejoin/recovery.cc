@@ -156,7 +156,7 @@ Recovery::FormerSession Recovery::leave_failed_session(const Error& cause, Forme
   bool can_continue_run = is_intact && former.run.progress > 0;
   if (can_continue_run) can_continue_run = saver_.save_algorithm_state(former.algorithm_state).has_value();
   if (!can_continue_run) former.run.progress = 0;
-  former.members = saver_.coordinator().list_members(identity_.attempt());
+  former.members = saver_.member_list().list_members(identity_.attempt());
 
   life_.mark_rejoining();
   if (bad_update)

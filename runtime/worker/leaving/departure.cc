@@ -16,11 +16,12 @@
 
 namespace gossamer {
 
-Departure::Departure(WorkerEnv env, LifeCycle& life, const RunConnection& connection, LocalModel& model,
-                     Reporter& reporter, MetricsRecorder& metrics, const CheckpointDirectory& directory,
-                     CheckpointSaver& saver, JobStop& job_stop)
+Departure::Departure(WorkerEnv env, LifeCycle& life, const StopState& stop, const RunConnection& connection,
+                     LocalModel& model, Reporter& reporter, MetricsRecorder& metrics,
+                     const CheckpointDirectory& directory, CheckpointSaver& saver, JobStop& job_stop)
     : env_(env),
       life_(life),
+      stop_(stop),
       connection_(connection),
       model_(model),
       reporter_(reporter),
@@ -32,7 +33,8 @@ Departure::Departure(WorkerEnv env, LifeCycle& life, const RunConnection& connec
 Result<> Departure::leave_stopped() {
   ExchangeSession& session = connection_.session();
   CheckpointCoordinator& coordinator = saver_.coordinator();
-  const bool stopping = coordinator.stopping();
+  job_stop_.update();  // reports the reason, which this peer may have learned from the agreement
+  const bool stopping = stop_.has_final_checkpoint();
   const bool logs = stopping && directory_.enabled() && env_.node.is_leader() &&
                     (connection_.is_aggregator() || reporter_.status().has_own_output());
   const Error reason{Errc::interrupted, "asked to stop"};
@@ -106,30 +108,30 @@ Result<> Departure::leave_session() {
 }
 
 void Departure::record_early_exit() {
-  saver_.coordinator().record_exit({.is_saved = saver_.saved_for_exit(), .stopping = job_stop_.confirmed()});
+  saver_.member_list().record_exit({.is_saved = saver_.saved_for_exit(), .stopping = job_stop_.confirmed()});
 }
 
 // The exit code says the same, but a wrapper such as torchrun hides it from the launcher.
 void Departure::report_saved_stop() const {
-  const bool has_checkpoints = directory_.enabled() || saver_.coordinator().stops_only();
+  const bool has_checkpoints = directory_.enabled() || stop_.saver() == Saver::framework;
   if (saver_.saved_for_exit() && has_checkpoints && env_.node.is_leader())
     report_to_launcher(PeerState::saved);
 }
 
 bool Departure::is_caused_by_stop(const Error& error) const {
   if (!saver_.attached()) return false;
-  CheckpointCoordinator& coordinator = saver_.coordinator();
+  job_stop_.update();
   if (error.code == Errc::interrupted) {
     // A request that only one process of an elastic node knows can interrupt the step of all.
     const bool stops_node = env_.node.failure && env_.node.failure->code == Errc::interrupted;
-    return coordinator.stops_alone() || life_.stop_requested() || stops_node;
+    return stop_.is_alone() || life_.stop_requested() || stops_node;
   }
   // A request alone says nothing about a lost peer, because launchers also answer a crash with SIGTERM.
-  return error.code == Errc::peer_gone && (coordinator.stops_alone() || coordinator.is_stop_overdue());
+  return error.code == Errc::peer_gone && (stop_.is_alone() || stop_.is_overdue(env_.clock.now()));
 }
 
 void Departure::wait_for_node_checkpoint() {
-  if (!saver_.attached() || !directory_.enabled() || !saver_.saves_between_steps()) return;
+  if (!saver_.attached() || !directory_.enabled() || stop_.saver() != Saver::runtime) return;
   if (saver_.saved_for_exit()) return;
   saver_.set_saved_for_exit(saver_.coordinator().wait_for_emergency_files());
   report_saved_stop();

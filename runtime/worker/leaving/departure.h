@@ -17,13 +17,14 @@ class LocalModel;
 class MetricsRecorder;
 class Reporter;
 class RunConnection;
+class StopState;
 
 class Departure {
  public:
   // The references must outlive this object.
-  Departure(WorkerEnv env, LifeCycle& life, const RunConnection& connection, LocalModel& model,
-            Reporter& reporter, MetricsRecorder& metrics, const CheckpointDirectory& directory,
-            CheckpointSaver& saver, JobStop& job_stop);
+  Departure(WorkerEnv env, LifeCycle& life, const StopState& stop, const RunConnection& connection,
+            LocalModel& model, Reporter& reporter, MetricsRecorder& metrics,
+            const CheckpointDirectory& directory, CheckpointSaver& saver, JobStop& job_stop);
 
   // For a process that was asked to stop, and has begun its final checkpoint. Errors: io if that fails.
   Result<> leave_stopped();
@@ -45,6 +46,7 @@ class Departure {
  private:
   const WorkerEnv env_;
   LifeCycle& life_;
+  const StopState& stop_;
   const RunConnection& connection_;
   LocalModel& model_;
   Reporter& reporter_;

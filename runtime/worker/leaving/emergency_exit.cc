@@ -7,6 +7,7 @@
 #include "runtime/checkpoint/run_identity.h"
 #include "runtime/checkpoint/training_loops.h"
 #include "runtime/config/composition.h"
+#include "runtime/coordination/job_stop.h"
 #include "runtime/coordination/run_connection.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/restart_policy.h"
@@ -15,12 +16,14 @@
 
 namespace gossamer {
 
-EmergencyExit::EmergencyExit(WorkerEnv env, LifeCycle& life, const RunConnection& connection,
-                             Reporter& reporter, const CheckpointDirectory& directory,
-                             const RunIdentity& identity, CheckpointSaver& saver, const TrainingLoops& loops,
-                             Departure& departure)
+EmergencyExit::EmergencyExit(WorkerEnv env, LifeCycle& life, const StopState& stop, JobStop& job_stop,
+                             const RunConnection& connection, Reporter& reporter,
+                             const CheckpointDirectory& directory, const RunIdentity& identity,
+                             CheckpointSaver& saver, const TrainingLoops& loops, Departure& departure)
     : env_(env),
       life_(life),
+      stop_(stop),
+      job_stop_(job_stop),
       connection_(connection),
       reporter_(reporter),
       directory_(directory),
@@ -56,7 +59,7 @@ Result<> EmergencyExit::write_weights(const std::string& path) const {
 
 // The names are unique, because the next job starts over, and may be stopped with worse weights.
 void EmergencyExit::save_weights() {
-  const bool has_checkpoints = directory_.enabled() && saver_.saves_between_steps();
+  const bool has_checkpoints = directory_.enabled() && stop_.saver() == Saver::runtime;
   const bool is_unsaved = life_.has_stepped() && life_.stage() < PeerStage::saved && !saver_.saved_for_exit();
   const bool writes = env_.node.is_leader() || env_.node.sharded;
   if (!weights_on_stop_ || has_checkpoints || !is_unsaved || !writes || !saver_.has_valid_state()) return;
@@ -85,12 +88,11 @@ void EmergencyExit::save_weights() {
 
 Error EmergencyExit::abort(const Error& cause) {
   Error error = cause;
-  if (saver_.attached() && life_.stop_requested())
-    saver_.coordinator().begin_grace_period(life_.stop_requested_at());
+  if (saver_.attached()) job_stop_.update();
   if (life_.stage() != PeerStage::left && departure_.is_caused_by_stop(cause)) {
     error = {Errc::interrupted, "asked to stop"};
     life_.request_stop(env_.clock.now());
-    saver_.coordinator().announce_stop_alone();  // first, so that all peers write at the same time
+    job_stop_.announce_alone();  // first, so that all peers write at the same time
   }
   if (error.code == Errc::finished) report_to_launcher(PeerState::missed_run);
   const bool is_program_error = error.code == Errc::internal;
@@ -108,7 +110,7 @@ Error EmergencyExit::abort(const Error& cause) {
   if (saves_after(error) && !needs_common_checkpoint) saver_.save_emergency();
   // Whatever has failed during a stop, such as a collective of another library, the weights are worth
   // keeping.
-  if (life_.stop_requested() || saver_.coordinator().stops_alone() || is_out_of_step()) save_weights();
+  if (life_.stop_requested() || stop_.is_alone() || is_out_of_step()) save_weights();
   if (error.code == Errc::interrupted && life_.stage() != PeerStage::left) departure_.report_saved_stop();
 
   // The members count the failures of their program. Those of another job's program must not add to that.

@@ -16,17 +16,20 @@ namespace gossamer {
 class CheckpointDirectory;
 class CheckpointSaver;
 class Departure;
+class JobStop;
 class LifeCycle;
 class RunConnection;
 class RunIdentity;
+class StopState;
 class TrainingLoops;
 
 class EmergencyExit {
  public:
   // The references must outlive this object.
-  EmergencyExit(WorkerEnv env, LifeCycle& life, const RunConnection& connection, Reporter& reporter,
-                const CheckpointDirectory& directory, const RunIdentity& identity, CheckpointSaver& saver,
-                const TrainingLoops& loops, Departure& departure);
+  EmergencyExit(WorkerEnv env, LifeCycle& life, const StopState& stop, JobStop& job_stop,
+                const RunConnection& connection, Reporter& reporter, const CheckpointDirectory& directory,
+                const RunIdentity& identity, CheckpointSaver& saver, const TrainingLoops& loops,
+                Departure& departure);
 
   // These implement the Worker methods of the same names.
   Error abort(const Error& cause);
@@ -42,6 +45,8 @@ class EmergencyExit {
 
   const WorkerEnv env_;
   LifeCycle& life_;
+  const StopState& stop_;
+  JobStop& job_stop_;
   const RunConnection& connection_;
   Reporter& reporter_;
   const CheckpointDirectory& directory_;

@@ -55,17 +55,18 @@ class OwnPaceLoader:
     Args:
         rank: Index of this process.
         elastic: Whether the run is elastic.
-        random: Keeps the random state of the pass's start.
 
     Attributes:
         loader: The loader.
+        random: The random state of the pass's start.
         number: That of the current pass, which the loader's ``set_epoch()`` receives.
         reached: The index of the next batch. It is less than requested at the end of the data.
         left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
     """
 
-    def __init__(self, rank: int, elastic: bool, random: RandomStart) -> None:
-        self._rank, self._elastic, self._random = rank, elastic, random
+    def __init__(self, rank: int, elastic: bool) -> None:
+        self._rank, self._elastic = rank, elastic
+        self.random = RandomStart()
         self.number = self.reached = 0
         self.left_at: dict[str, Any] = {}
         self.loader: Any = None
@@ -95,7 +96,7 @@ class OwnPaceLoader:
     def state_dict(self) -> dict[str, Any]:
         return self._before_step or {
             "epoch": self.number,
-            "random": self._random.state_dict(self.loader),
+            "random": self.random.state_dict(self.loader),
             "digests": list(self._digests.items()),
             "loader": self._saved or self._loader_state(),
         }
@@ -109,9 +110,9 @@ class OwnPaceLoader:
         if state["epoch"] != self.number or own:
             self._batches, self._shared, self._has_set_epoch = None, None, False
         self.number, self._served, self._before_step = state["epoch"], None, {}
-        self._random.states, self._saved, self._digests = {}, {}, {}
+        self.random.states, self._saved, self._digests = {}, {}, {}
         if own:
-            self._random.states, self._saved = state["random"], state["loader"]
+            self.random.states, self._saved = state["random"], state["loader"]
             self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"]}
 
     def position(self, index: int) -> dict[str, Any]:
@@ -138,13 +139,13 @@ class OwnPaceLoader:
 
     def restore_generators(self) -> None:
         """Gives the loader the random state of a checkpoint, if one has been loaded."""
-        self._random.restore(self.loader, is_first_pass=self.number == 0)
+        self.random.restore(self.loader, is_first_pass=self.number == 0)
 
     def begin_pass(self, index: int) -> None:
         """Prepares the current pass, which will be read from this batch on."""
         if self._saved and not index and is_stateful(self.loader):
             # If the pass had begun, it was interrupted before its first step.
-            self.loader.load_state_dict(self._saved["initial" if self._random.has_begun else "state"])
+            self.loader.load_state_dict(self._saved["initial" if self.random.has_begun else "state"])
             self._saved, self._loaded_boundary = {}, True
         set_epoch(self.loader, self.number)
         self._has_set_epoch = True
@@ -153,9 +154,9 @@ class OwnPaceLoader:
         """Leaves the current pass."""
         if not self._exhausted:
             self._served = None  # the loader's state would continue the abandoned pass
-        if self._random.has_begun:
+        if self.random.has_begun:
             self._saved = {}
-        self.number, self._random.states, self._digests = number, {}, {}
+        self.number, self.random.states, self._digests = number, {}, {}
         self._batches, self._shared, self._has_set_epoch = None, None, False
 
     def restart_at_pass(self, number: int) -> None:
@@ -173,7 +174,7 @@ class OwnPaceLoader:
             if self._elastic and self.reached <= index and not can_skip_indices(self.loader):
                 # After a rejoin, the members must not wait while a stream is read again from its beginning.
                 self.reached += _drop(self._batches, index - self.reached)
-                self._random.states = self._random_of_batches
+                self.random.states = self._random_of_batches
                 return True
             if index in (self.reached, self._served):
                 return True
@@ -183,7 +184,7 @@ class OwnPaceLoader:
             drawn = self._drawn = collections.deque()
             tap = SamplerTap(self.loader, lambda indices: drawn.append(_digest(indices, (0, 0))))
         self._batches, self.reached, digest = self._open_at(index, tap)
-        self._random_of_batches = self._random.states
+        self._random_of_batches = self.random.states
         if tap is not None:
             digest = self._digest_indices(self.reached, (0, 0))
         used = self._digests.get(index)
@@ -287,9 +288,9 @@ class OwnPaceLoader:
             if batches:
                 return batches
             self._shared.finish()
-            at_start = self._random.states
+            at_start = self.random.states
             self._shared, self._is_first_shared = self._open_shared(0, count, spread), False
-            self._random.states = at_start
+            self.random.states = at_start
             batches = self._shared.take(steps.start)
         if not batches:
             raise ConfigError(_FEWER_BATCHES)
@@ -303,7 +304,7 @@ class OwnPaceLoader:
         if self._shared is not None and self._is_first_shared:
             self._shared.finish()
         self._served = None  # the loader's state would continue an unfinished pass
-        set_generator_states(self.loader, self._random.states.get("own", []))
+        set_generator_states(self.loader, self.random.states.get("own", []))
         for generator in generators_of(self.loader):
             generator.manual_seed(int(torch.randint(2**62, (), generator=generator, device=generator.device)))
 
@@ -323,7 +324,7 @@ class OwnPaceLoader:
         self._served, self._exhausted = index, False
         saved, is_reachable = self._take_saved(index)
         restores = is_reachable and is_stateful(loader)
-        if index and not self._random.states and not self._elastic and not sample_order_of(loader):
+        if index and not self.random.states and not self._elastic and not sample_order_of(loader):
             logger.warning(
                 "the checkpoint has no data position of rank %d, which skips %d batches\n"
                 "if the loader shuffles, this epoch repeats some samples and misses others, which a "
@@ -334,8 +335,8 @@ class OwnPaceLoader:
         if is_stateful(loader):
             self._record_initial_state(saved, index, restores)
 
-        repeats = index > 0 and self._random.has_begun
-        with self._random.beginning_pass(loader, repeats), contextlib.ExitStack() as scope:
+        repeats = index > 0 and self.random.has_begun
+        with self.random.beginning_pass(loader, repeats), contextlib.ExitStack() as scope:
             if tap is not None:
                 scope.enter_context(tap.installed())
             digest = None

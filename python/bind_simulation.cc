@@ -140,6 +140,8 @@ void bind_simulation(nb::module_& module) {
   module.def(
       "read_summary",
       [](const std::string& directory) {
+        // Unlike the whole directory, this file can be read without parsing every record.
+        if (const auto summary = read_summary(directory + "/" + kSummaryFile)) return to_json(*summary);
         return to_json(call_runtime([&] { return read_output_dir(directory); }).summary);
       },
       "directory"_a,

@@ -10,7 +10,7 @@ import numpy
 import pandas
 
 from .._runtime.errors import ConfigError
-from .results import PROGRESS
+from .columns import PROGRESS
 from .statistics import Combination, Metric, Runs, Source, interval
 from .table import Table, table
 

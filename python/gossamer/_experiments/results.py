@@ -3,59 +3,38 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import importlib.util
-import itertools
 import json
 import math
-from collections.abc import Container, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._core import read_summary
 from .._runtime.peer import AVERAGED_PREFIX, StrPath
+from .columns import (
+    COLUMNS,
+    EVALUATION_COSTS,
+    EXCLUDED,
+    JOB_COLUMNS,
+    LOCAL,
+    LOGGED,
+    PEER_COLUMNS,
+    RECORDED,
+    SETTING,
+    unique_names,
+)
+from .curves import CurveCache
+from .records import read_records
 
 if TYPE_CHECKING:
     import pandas
 
 # Holds the labels that a run's config does not contain, such as the arguments of a simulated function.
-LABELS_FILE = "labels.json"
+LABELS_FILE = "gossamer-labels.json"
 
-PROGRESS = ("step", "seconds", "bytes_sent")
-METRICS = ("loss", "test_loss", "accuracy", "local_test_loss", "local_accuracy", "consensus_distance")
-# The columns before `seed` identify the settings of a run.
-COLUMNS = ("seed", *PROGRESS, *METRICS, "final", "tuned", "error", "directory")
-
-_BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
-_EXCLUDED = "excluded"
 _TOPOLOGY_CHANGED = "topology_changed"  # logged in each step that has replaced the graph
-_LOCAL = {"test_loss": "local_test_loss", "accuracy": "local_accuracy"}
-_AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in _LOCAL}
-_COUNTERS = ("round", "epoch", "bytes_received")
-_EVALUATION_COSTS = ["evaluation_seconds", "evaluation_bytes"]
-_TIME_WINDOWS = 20
-
-# Columns of `Results.peers`, and their keys in summary.json.
-_PEER_COLUMNS = {
-    "steps": "steps",
-    "step_share": "step_share",
-    "rounds": "rounds",
-    "seconds": "wall_s",
-    "compute_s": "compute_s",
-    "wait_s": "wait_s",
-    "bytes_sent": "bytes_sent",
-    "bytes_received": "bytes_received",
-    "test_loss": "loss",
-    "accuracy": "accuracy",
-    "distance": "distance",
-}
-# Further columns, and their keys in a machine's account of the whole job.
-_JOB_COLUMNS = {
-    f"job_{key}": key
-    for key in (
-        *("computing_s", "waiting_s", "start_s", "evaluation_s", "absence_s", "finish_s"),
-        *("bytes_sent", "bytes_received", "micro_batches"),
-    )
-}
 
 
 @dataclasses.dataclass(frozen=True, eq=False, repr=False)
@@ -115,13 +94,18 @@ class Results:
         ``final`` marks the row with the final results. Where only some peers have measured their local model,
         the others count with their previous value. Asynchronous runs have one row per time window.
         """
-        return curves(self)
+        return self._cache.get(self.runs, self.peers, self.metrics, list(self.labels))
+
+    @functools.cached_property
+    def _cache(self) -> CurveCache:
+        return CurveCache()
 
     def assign(self, **labels: Any) -> Results:
         """Returns a copy with further or changed labels, such as ``method="ours"``. Values are scalars."""
         frames = self.runs, self.peers, self.metrics
-        measured = {name for frame in frames for name in frame.columns} - set(self.labels)
-        labels = {unique_name(name, measured, "_setting"): value for name, value in labels.items()}
+        measured = {name for columns in (*frames, COLUMNS) for name in columns} - {"seed", *self.labels}
+        names = unique_names(labels, measured, SETTING)
+        labels = {names[name]: value for name, value in labels.items()}
         runs, peers, metrics = (frame.assign(**labels) for frame in frames)
         return Results(runs, peers, metrics, (*self.labels, *labels), self.values)._with_labels_first()
 
@@ -188,7 +172,15 @@ def read_sweep(directory: Path) -> pandas.DataFrame:
     """Returns the table that ``sweep()`` wrote."""
     import pandas
 
-    return pandas.read_csv(directory / "results.csv", keep_default_na=False, na_values=[""])
+    read = functools.partial(
+        pandas.read_csv, directory / "results.csv", keep_default_na=False, na_values=[""]
+    )
+    rows = read(low_memory=False)
+    # A label such as "1.10" only looks like a number, and differs from "1.1".
+    for axis, texts in read(usecols=range(rows.columns.get_loc("seed")), dtype=str).items():
+        if (rows[axis].map(str) != texts).any():
+            rows[axis] = texts
+    return rows
 
 
 def require_pandas(caller: str) -> None:
@@ -219,20 +211,17 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     processes = max(size, max(values, default=-1) + 1)
     peers = _peer_totals(summary, size, values if processes == size else {})
 
-    reserved = {*labels, *_LOCAL.values(), "final", _EXCLUDED}  # columns of the curves
-    rows: list[dict[str, Any]] = []
-    for rank in range(size):
-        rows += _read_rows(directory / f"peer-{rank}.jsonl", reserved)
-    metrics = pandas.DataFrame(rows)
-    for cost in _EVALUATION_COSTS:
+    reserved = {*labels, *LOCAL.values(), "final"}  # columns of the curves
+    metrics = read_records((directory / f"peer-{rank}.jsonl" for rank in range(size)), reserved)
+    for cost in EVALUATION_COSTS:
         totals = metrics.groupby("peer")[cost].sum() if cost in metrics else {}
         peers[cost] = peers.peer.map(totals).fillna(0.0)
 
     # The final results of the script's own `evaluate` function.
-    taken = {*reserved, *peers.columns, *COLUMNS, *_COUNTERS}
+    taken = {*reserved, *peers.columns, *COLUMNS, *RECORDED}
     finals = pandas.DataFrame([by_rank.get(rank, {}).get("scalars", {}) for rank in range(size)])
-    peers = peers.join(finals.rename(columns=lambda column: unique_name(column, taken, "_logged")))
-    counted = finals[~peers[_EXCLUDED]]
+    peers = peers.join(finals.rename(columns=unique_names(finals, taken, LOGGED)))
+    counted = finals[~peers[EXCLUDED]]
     run |= {column: counted[column].mean() for column in finals if column.startswith(AVERAGED_PREFIX)}
 
     arguments = json.loads(_read_text(directory / LABELS_FILE) or "{}")
@@ -291,10 +280,10 @@ def _peer_totals(summary: dict[str, Any], size: int, values: Mapping[int, Any]) 
     for rank in range(size):
         reported = by_rank.get(rank, {})
         machine = machines.get(rank, {})
-        columns = {column: reported.get(key, math.nan) for column, key in _PEER_COLUMNS.items()}
-        columns |= {column: machine.get(key, math.nan) for column, key in _JOB_COLUMNS.items()}
+        columns = {column: reported.get(key, math.nan) for column, key in PEER_COLUMNS.items()}
+        columns |= {column: machine.get(key, math.nan) for column, key in JOB_COLUMNS.items()}
         columns["finished"] = has_ended and rank in by_rank
-        columns[_EXCLUDED] = reported.get(_EXCLUDED, False)
+        columns[EXCLUDED] = reported.get(EXCLUDED, False)
         records.append({"peer": rank, **columns})
 
     peers = pandas.DataFrame(records)
@@ -302,13 +291,6 @@ def _peer_totals(summary: dict[str, Any], size: int, values: Mapping[int, Any]) 
     for rank, value in values.items():
         peers["value"].array[rank] = value  # other ways of assigning would unpack lists and arrays
     return peers
-
-
-def unique_name(name: str, taken: Container[str], suffix: str) -> str:
-    """Returns the name of a column, with ``suffix`` if another column has that name."""
-    if name in taken:
-        return f"{name}{suffix}"
-    return name
 
 
 def _count_peers(config: dict[str, Any], ranks: Iterable[int]) -> int:
@@ -330,21 +312,7 @@ def _find_runs(directory: Path) -> Iterator[Path]:
 
 
 def _read_text(file: Path) -> str:
-    return file.read_text() if file.exists() else ""
-
-
-def _read_rows(file: Path, reserved: set[str]) -> Iterator[dict[str, Any]]:
-    for line in _read_text(file).split("\n")[:-1]:  # a live run may be writing the last line
-        row = json.loads(line, object_hook=_decode_numbers)
-        row.pop("logged_only", None)
-        row.setdefault(_EXCLUDED, False)
-        scalars, earlier = row.pop("scalars", {}), row.pop("earlier", {})
-        taken = reserved.union(row)
-        columns = {name: unique_name(name, taken, "_logged") for name in scalars}
-        counters = {key: row[key] for key in ("peer", *PROGRESS, *_COUNTERS, _EXCLUDED) if key in row}
-        for values in itertools.zip_longest(*earlier.values(), fillvalue=math.nan):
-            yield counters | {columns.get(name, name): float(value) for name, value in zip(earlier, values)}
-        yield row | {columns[name]: value for name, value in scalars.items()}
+    return file.read_text(encoding="utf-8") if file.exists() else ""
 
 
 def _decode_numbers(row: dict[str, Any]) -> dict[str, Any]:
@@ -357,168 +325,9 @@ def _decode_numbers(row: dict[str, Any]) -> dict[str, Any]:
     return decoded
 
 
-def _is_asynchronous(config: dict[str, Any]) -> bool:
-    return bool(config.get("synchronization.mode") == "async")
-
-
 def _flatten(section: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     for key, value in section.items():
         if isinstance(value, dict):
             yield from _flatten(value, f"{prefix}{key}.")
         else:
             yield f"{prefix}{key}", value
-
-
-def curves(results: Results) -> pandas.DataFrame:
-    """Implements ``Results.curves``."""
-    import pandas
-
-    labels = list(results.labels)
-
-    def by_run(frame: pandas.DataFrame) -> dict[tuple[str, ...], pandas.DataFrame]:
-        keys = [frame[label].map(str) for label in labels]
-        return {key: part.drop(columns=labels) for key, part in frame.groupby(keys, sort=False)}
-
-    records, peers = by_run(results.metrics), by_run(results.peers)
-    if len(peers) < len(results.runs):
-        raise ValueError(
-            "several runs have the same labels; distinguish them with Results.assign(name=value)"
-        )
-    # The name of a run is only needed if its settings do not identify it.
-    names = [label for label in labels if label not in ("run", "seed")]
-    if results.runs[[*names, "seed"]].map(str).duplicated().any():
-        names.insert(0, "run")
-    parts = []
-    for key, run in zip(peers, results.runs.to_dict("records")):
-        rows = _curve_of_run(run, peers[key], records.get(key))
-        parts.append(rows.assign(**{name: run[name] for name in [*names, "seed"]}))
-    table = pandas.concat(parts, ignore_index=True)
-    first = [*names, "seed", *PROGRESS, *METRICS]
-    return table.reindex(columns=[*first, *table.columns.drop([*first, "final"], errors="ignore"), "final"])
-
-
-def _curve_of_run(
-    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
-) -> pandas.DataFrame:
-    """Returns the means of the peers' records, followed by the final results."""
-    import pandas
-
-    final = _final_results(run, peers, records)
-    last = pandas.DataFrame([final])
-    rows = pandas.DataFrame({"step": []})
-    if records is not None:
-        rows = _mean_records(run, peers, records)
-    if _reaches_end(rows, final, _is_asynchronous(run["config"])):
-        last = last.combine_first(rows.tail(1).reset_index(drop=True))
-        rows = rows.iloc[:-1]
-    return pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
-
-
-def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) -> bool:
-    if not len(rows):
-        return False
-    if rows.step.iloc[-1] == final["step"]:
-        return True
-    return is_async and rows.seconds.iloc[-1] >= final["seconds"]
-
-
-def _final_results(
-    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
-) -> dict[str, Any]:
-    counted = peers[~peers[_EXCLUDED]]
-    others = counted.drop(
-        columns=[*_PEER_COLUMNS, *_JOB_COLUMNS, "peer", "finished", _EXCLUDED, "value", *_EVALUATION_COSTS]
-    )
-    final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
-    for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
-        final[name] = run[name]
-    final |= counted[list(_LOCAL)].mean().rename(_LOCAL).to_dict()
-    final["step"] = _final_step(run, peers, records)
-    return final
-
-
-def _final_step(run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None) -> float:
-    if not _is_asynchronous(run["config"]):
-        return run["steps"]
-    if records is None:
-        return peers.steps.mean()
-    # The records have the job's step, which the peers' own counts only approximate.
-    last_steps = records.groupby("peer").step.max()
-    stayed = last_steps.index.isin(peers.query("finished").peer)
-    if stayed.any():
-        last_steps = last_steps[stayed]
-    return last_steps.mean()
-
-
-def _mean_records(
-    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame
-) -> pandas.DataFrame:
-    metrics = records.select_dtypes("number").drop(columns=_EVALUATION_COSTS, errors="ignore")
-    metrics = metrics.rename(columns=_LOCAL).rename(columns=_AVERAGED)
-    is_excluded = records[_EXCLUDED].astype(bool)
-    for name in metrics.columns.difference(["peer", *PROGRESS, *_COUNTERS, "consensus_distance"]):
-        metrics[name] = metrics[name].mask(is_excluded)
-    metrics[_EXCLUDED] = is_excluded.astype(float)
-    finished = peers.query("finished").set_index("peer")
-    if _is_asynchronous(run["config"]):
-        return _mean_by_time(metrics, set(finished.index))
-    return _mean_by_step(metrics, finished, run["steps"])
-
-
-def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
-    """Averages records whose index is a position and a peer.
-
-    Peers may log at different positions, and a mean of only some would jump with their choice. A measurement
-    of a local model therefore counts until its peer has the next one, is excluded, or has left without
-    finishing.
-    """
-    rows = records.groupby(level=0).mean().drop(columns=_EXCLUDED)
-    has_left = records["seconds"].unstack().bfill().isna()
-    has_left.loc[:, has_left.columns.isin(finished)] = False
-    has_left |= records[_EXCLUDED].unstack().ffill() > 0
-    common = {*PROGRESS, *_COUNTERS, *_AVERAGED.values(), "consensus_distance"}
-    for name in rows:
-        if name not in common and not name.startswith(AVERAGED_PREFIX):
-            latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
-            rows[name] = latest.mean(axis=1).where(rows[name].notna())
-    if _BATCH_SHARE in records and "loss" in records:
-        losses = records["loss"].unstack().ffill().mask(has_left)
-        shares = records[_BATCH_SHARE].unstack().ffill().fillna(1).where(losses.notna())
-        weighted_mean = (losses * shares).sum(axis=1) / shares.sum(axis=1)
-        rows["loss"] = weighted_mean.where(rows["loss"].notna())
-    return rows
-
-
-def _mean_by_step(metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int) -> pandas.DataFrame:
-    """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
-    by_step = metrics.groupby(["step", "peer"])
-    records = by_step.mean()
-    evaluated = records.columns.intersection([*_LOCAL, *_LOCAL.values()])
-    records[evaluated] = by_step[evaluated].last()
-    rows = _mean_of_peers(records, set(finished.index))
-    # A peer that finishes early takes part in the remaining rounds, without recording them.
-    early = finished[finished.steps < last_step]
-    for name in records.columns.intersection(["bytes_sent", "bytes_received"]):
-        counts = records[name].unstack().reindex(rows.index.union([last_step]))
-        counts.loc[last_step] = counts.loc[last_step].fillna(early[name])
-        rows[name] = counts.interpolate("index", limit_area="inside").mean(axis=1)
-    return rows.reset_index()
-
-
-def _mean_by_time(metrics: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
-    """Asynchronous peers reach a step at different times, so this averages their last records in a window."""
-    import pandas
-
-    windows = pandas.cut(metrics.seconds, _TIME_WINDOWS, labels=False).rename("window")
-    latest = metrics.groupby([windows, "peer"]).last()
-    rows = _mean_of_peers(latest, finished)
-    rows["seconds"] = latest.seconds.groupby("window").max()
-    # A peer without a record in the window has not advanced.
-    rows["bytes_sent"] = latest.bytes_sent.unstack().ffill().fillna(0).mean(axis=1)
-    recorded = latest.step.unstack()
-    steps = recorded.ffill().fillna(0)
-    if finished:  # the job has gone on without the peers that had left
-        for peer in set(recorded.columns) - finished:
-            steps[peer] = steps[peer].where(recorded[peer].bfill().notna())
-    rows["step"] = steps.mean(axis=1)
-    return rows.reset_index(drop=True)

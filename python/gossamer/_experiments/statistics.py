@@ -16,7 +16,8 @@ from .._core import parse_bytes, parse_seconds, student_t_quantile
 from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath
 from .._runtime.validate import check_names, to_plain
-from .results import PROGRESS, Results, read_sweep, results
+from .columns import COLUMNS, PROGRESS
+from .results import Results, read_sweep, results
 
 Source: TypeAlias = pandas.DataFrame | Results | StrPath
 
@@ -133,11 +134,12 @@ class Runs:
     """
 
     def __init__(self, source: Source, only: Mapping[str, Any] | None = None) -> None:
-        rows = _read_curves(source)
+        rows = read_curves(source)
         if not {"seed", "step"} <= set(rows.columns) or "peer" in rows or rows.empty:
             raise ConfigError(
                 "expected the result of sweep(), simulate() or results(), with at least one row"
             )
+        rows = _with_axes_first(rows)
         names = list(rows.columns[: rows.columns.get_loc("seed")])
         rows = rows.assign(**{name: rows[name].map(label) for name in names})
         if not names:
@@ -151,7 +153,7 @@ class Runs:
         self.rows = rows
         self.combinations: list[Combination] = []
         for key, part in rows.groupby(names, sort=False):
-            by_seed = dict(list(part.groupby("seed")))
+            by_seed = {seed: _single_run(run, names) for seed, run in part.groupby("seed", dropna=False)}
             self.combinations.append(Combination(dict(zip(names, key)), by_seed, first_text(part, "error")))
 
     def shown(self, axis: str) -> list[str]:
@@ -200,7 +202,7 @@ class Runs:
             tables.insert(0, self.rows[~self.rows.final])
         for rows in tables:
             for name in names:
-                if rows[name].notna().any():
+                if name in rows and rows[name].notna().any():
                     return name
         return "bytes_sent"
 
@@ -212,7 +214,7 @@ def first_text(rows: pandas.DataFrame, column: str) -> str:
     return next(iter(rows[column].dropna()), "")
 
 
-def _read_curves(source: Source) -> pandas.DataFrame:
+def read_curves(source: Source) -> pandas.DataFrame:
     if isinstance(source, Results):
         return source.curves
     if not isinstance(source, str | os.PathLike):
@@ -220,6 +222,51 @@ def _read_curves(source: Source) -> pandas.DataFrame:
     if Path(source, "trials").is_dir():
         return read_sweep(Path(source))
     return results(source).curves
+
+
+def _with_axes_first(rows: pandas.DataFrame) -> pandas.DataFrame:
+    """Moves the labels that ``assign()`` or ``pandas.concat()`` have appended in front of the seed.
+
+    Metrics are numbers, so any other text that stays the same throughout each run is a label.
+    """
+    axes = list(rows.columns[: rows.columns.get_loc("seed")])
+    for name in rows.columns.drop([*axes, *COLUMNS], errors="ignore"):
+        is_text = pandas.api.types.infer_dtype(rows[name]) in (
+            "string",
+            "categorical",
+            "mixed",
+            "mixed-integer",
+        )
+        if is_text and _count_unfinished(rows, [*axes, name]) == _count_unfinished(rows, axes):
+            axes.append(name)
+    return rows[[*axes, *rows.columns.drop(axes)]]
+
+
+def _count_unfinished(rows: pandas.DataFrame, axes: list[str]) -> int:
+    """Returns how many runs lack a final row, if the ``axes`` and the seed identify them."""
+    is_final = rows["final"].astype(bool) if "final" in rows else pandas.Series(True, rows.index)
+    if not is_final.any():
+        return 0
+    runs = is_final.groupby([rows[name].map(label).to_numpy() for name in [*axes, "seed"]])
+    return int((~runs.any()).sum())
+
+
+def _single_run(rows: pandas.DataFrame, axes: list[str]) -> pandas.DataFrame:
+    """Takes the rows that have the same labels and seed. Raises ConfigError if they are of different runs."""
+
+    def has_several(rows: pandas.DataFrame) -> bool:
+        finals = rows["final"].sum() if "final" in rows else 0
+        return bool(finals > 1 if finals else rows["step"].duplicated().any())
+
+    if has_several(rows):
+        rows = rows.drop_duplicates([name for name in rows if name != "directory"])  # overlapping sweeps
+    if has_several(rows):
+        where = ", ".join(f"{name} {rows[name].iloc[0]}" for name in [*axes, "seed"])
+        raise ConfigError(
+            f"different runs have the same labels ({where}); tell them apart with a column of text, as in "
+            "rows.assign(method='ours'), or with any column before `seed`"
+        )
+    return rows
 
 
 def _is_descriptive(value: str) -> bool:

@@ -14,14 +14,23 @@ import pandas
 from .._core import format_bytes, format_duration
 from .._runtime.errors import ConfigError
 from .._runtime.validate import check_names
-from .results import METRICS, PROGRESS
-from .statistics import Combination, Metric, Runs, Source, first_text, interval, label, read_target
+from . import latex
+from .columns import LOGGED, METRICS, PROGRESS, SETTING, unique_name, unique_names
+from .statistics import (
+    Combination,
+    Metric,
+    Runs,
+    Source,
+    first_text,
+    interval,
+    label,
+    read_curves,
+    read_target,
+)
 
 _MIN_RELATIVE_INTERVAL = 0.005  # simulated times and bytes barely vary between seeds
 _ENDED_EARLY = 0.98  # budgets of bytes and time are rounded to whole steps
 _LOCAL_ACCURACY_GAP = 0.05
-_LATEX = {"±": r"$\pm$", "*": r"$^*$", "†": r"$^\dagger$", "‡": r"$^\ddagger$", "\\": r"\textbackslash{}"}
-_LATEX |= {"~": r"\textasciitilde{}", "^": r"\textasciicircum{}", **{sign: f"\\{sign}" for sign in "&%$#_{}"}}
 
 
 @dataclasses.dataclass(repr=False)
@@ -71,10 +80,9 @@ class Table:
         def escape(text: str) -> str:
             if text == "-":
                 return "--"
-            return "".join(_LATEX.get(character, character) for character in text)
+            return latex.escape(text)
 
-        lines = [f"% {escape(note)}" for note in self._notes]
-        lines += [rf"\begin{{tabular}}{{l{'r' * (len(self._head[0]) - 1)}}}", r"\toprule"]
+        lines = [rf"\begin{{tabular}}{{l{'r' * (len(self._head[0]) - 1)}}}", r"\toprule"]
         for spans in self._spans()[:-1]:
             headings = [rf" & \multicolumn{{{count}}}{{c}}{{{escape(text)}}}" for text, count in spans[1:]]
             lines.append("".join(headings) + r" \\")
@@ -88,7 +96,8 @@ class Table:
                 if (r, c) in self._best:
                     cells[c] = rf"\textbf{{{text}}}"
             lines.append(" & ".join(cells) + r" \\")
-        return "\n".join([*lines, r"\bottomrule", r"\end{tabular}", ""])
+        comments = [f"% {escape(note)}" for note in self._notes]
+        return "\n".join([*comments, *latex.definitions(lines), *lines, r"\bottomrule", r"\end{tabular}", ""])
 
     def _spans(self) -> list[list[tuple[str, int]]]:
         """Returns the text and width of each heading.
@@ -128,8 +137,9 @@ def table(
         confidence: The level of the Student's t intervals.
 
     Raises:
-        ConfigError: An axis, value or metric does not exist.
+        ConfigError: An axis, value or metric does not exist, or different runs have the same labels.
     """
+    results = read_curves(results)
     runs = Runs(results, only)
     value = value or runs.main_metric()
     metric, rows = runs.metric(value), runs.axis(rows)
@@ -169,8 +179,9 @@ def table(
                     notes.append(f"- {', '.join([row, *key])}: {reason}")
             notes += [f"{sign} {text}" for sign, text in markers.items()]
             body[-1].append(_format(mean, width, metric, bool(baseline)) + "".join(markers))
-            column = ", ".join(line[c] for line in head)
-            numbers[-1] |= {column: mean, f"{column} interval": width}
+            column = unique_name(", ".join(line[c] for line in head), numbers[-1], SETTING)
+            numbers[-1][column] = mean
+            numbers[-1][unique_name(f"{column} interval", numbers[-1], SETTING)] = width
             if metric.sign and not math.isnan(mean) and (not baseline or metric.sign * mean > 0):
                 scores[r, c] = metric.sign * mean
     return Table(name, pandas.DataFrame(numbers), head, body, list(dict.fromkeys(notes)), _best_cells(scores))
@@ -201,7 +212,8 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
     axes = [axis for axis in runs.axes if len(runs.axes[axis]) > 1] or list(runs.axes)[:1]
     measured = runs.rows.loc[:, "step":].select_dtypes("number").dropna(axis=1, how="all").columns
     # By title: the metric, the target at which it is read, and the baseline that is subtracted.
-    columns: dict[str, tuple[str, Any, Any]] = {name: (name, None, None) for name in measured}
+    titles = unique_names(measured, ["seeds", *(f"{name}_interval" for name in measured)], LOGGED)
+    columns: dict[str, tuple[str, Any, Any]] = {titles[name]: (name, None, None) for name in measured}
     preferred = [main, "local_accuracy", "consensus_distance", "bytes_sent", "seconds"]
     shown = [name for name in dict.fromkeys(preferred) if name in measured]
     for column, amount in (until or {}).items():
@@ -211,6 +223,9 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
         columns[f"vs {', '.join(map(label, baseline.values()))}"] = main, None, baseline
     shown += list(columns)[len(measured) :]
     metrics = {title: runs.metric(columns[title][0]) for title in shown}
+    headings = unique_names(
+        runs.axes, ["seeds", *columns, *(f"{title}_interval" for title in columns)], SETTING
+    )
     has_tuned = bool("tuned" in runs.rows and runs.rows["tuned"].notna().any())
 
     body = []
@@ -220,7 +235,8 @@ def summary(results: Source, baseline: Mapping[str, Any] | None, until: Mapping[
         found = {title: interval(_values(runs, each, *column), 0.95) for title, column in columns.items()}
         names = [each.labels[axis] for axis in axes]
         texts = [_format(*found[title], metrics[title], bool(columns[title][2])) for title in shown]
-        row: dict[str, Any] = each.labels | {"seeds": len(each.runs)}
+        row: dict[str, Any] = {headings[axis]: value for axis, value in each.labels.items()}
+        row["seeds"] = len(each.runs)
         for title, (mean, width) in found.items():
             row |= {title: mean, f"{title}_interval": width}
         if has_tuned:

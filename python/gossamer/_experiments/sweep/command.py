@@ -19,7 +19,7 @@ from ..._core import ErrorCode, exit_code
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.validate import check_names, typed
 from .. import plot
-from ..results import PROGRESS
+from ..columns import PROGRESS
 from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
 from ..task import Task

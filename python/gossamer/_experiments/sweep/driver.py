@@ -17,7 +17,7 @@ from ..._core import format_duration, parse_bytes, parse_seconds
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
-from ..results import METRICS, PROGRESS, unique_name
+from ..columns import METRICS, PROGRESS, unique_name
 from ..run import directory_or_temporary
 from ..task import Task
 from .grid import PARAMETER, Cell, Keys, as_list, expand, read_axis

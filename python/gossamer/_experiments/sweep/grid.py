@@ -16,7 +16,7 @@ from ..._core import config_keys, parse_yaml, shorthand_key
 from ..._runtime.errors import ConfigError
 from ..._runtime.topology import Topology, to_config, topology_label
 from ..._runtime.validate import check_names, suggest, to_plain, typed
-from ..results import COLUMNS
+from ..columns import COLUMNS
 
 # Maps config keys, "network", "faults" and PARAMETER + name to values.
 Settings = dict[str, Any]

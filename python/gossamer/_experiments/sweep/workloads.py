@@ -27,7 +27,7 @@ from ..._runtime.launch import die_with_parent, prepare_to_fork
 from ..._runtime.peer import WorkerHandle
 from ..._runtime.validate import dump_setting, load_network
 from ..launch import launch
-from ..results import Results, curves, has_records, results
+from ..results import Results, has_records, results
 from ..run import import_generators
 from ..simulate import simulate
 from ..task import Task
@@ -620,7 +620,7 @@ def _read_run(out: Path, values: Sequence[Any] = ()) -> Outcome:
 
 
 def _rows_of(run: Results) -> list[dict[str, float]]:
-    return curves(run).loc[:, "step":].drop(columns="final").to_dict("records")
+    return run.curves.loc[:, "step":].drop(columns="final").to_dict("records")
 
 
 def _counted_values(run: Results) -> list[Any]:

@@ -1,0 +1,228 @@
+"""Averages the records of the peers into one learning curve per run."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
+
+from .._runtime.peer import AVERAGED_PREFIX
+from .columns import (
+    COUNTERS,
+    EVALUATION_COSTS,
+    EXCLUDED,
+    JOB_COLUMNS,
+    LOCAL,
+    LOGGED,
+    METRICS,
+    NOTES,
+    PEER_COLUMNS,
+    PROGRESS,
+    SETTING,
+    unique_name,
+    unique_names,
+)
+
+if TYPE_CHECKING:
+    import pandas
+
+_BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
+_AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in LOCAL}
+_TIME_WINDOWS = 20
+# The config keys and sections in which the repetitions of an experiment may differ. The graph has a label.
+_INCIDENTAL = ("name.", "seed.", "seeds.", "topology.", "checkpoint.", "control.", "report.", "transport.")
+
+
+@dataclasses.dataclass
+class CurveCache:
+    """Keeps the curves for as long as nobody edits the frames from which they come."""
+
+    _inputs: Sequence[pandas.DataFrame] = ()
+    _curves: pandas.DataFrame | None = None
+
+    def get(
+        self, runs: pandas.DataFrame, peers: pandas.DataFrame, metrics: pandas.DataFrame, labels: list[str]
+    ) -> pandas.DataFrame:
+        """Implements ``Results.curves``."""
+        # These columns hold arbitrary objects, which may not be comparable.
+        inputs = runs.copy(), peers.drop(columns="value"), metrics.drop(columns="staleness", errors="ignore")
+        if self._curves is None or not all(new.equals(old) for new, old in zip(inputs, self._inputs)):
+            self._curves, self._inputs = _curves(*inputs, labels), inputs
+        return self._curves.copy()
+
+
+def _curves(
+    runs: pandas.DataFrame, peers: pandas.DataFrame, metrics: pandas.DataFrame, labels: list[str]
+) -> pandas.DataFrame:
+    import pandas
+
+    def by_run(frame: pandas.DataFrame) -> dict[tuple[str, ...], pandas.DataFrame]:
+        parts = frame.groupby(labels, sort=False, dropna=False)
+        return {tuple(map(str, key)): part.drop(columns=labels) for key, part in parts}
+
+    records_by_run = by_run(metrics.rename(columns=unique_names(metrics, NOTES, LOGGED)))
+    peers_by_run = by_run(peers)
+    if len(peers_by_run) < len(runs):
+        raise ValueError(
+            "several runs have the same labels; distinguish them with Results.assign(name=value)"
+        )
+    axes = _axes(runs, labels)
+    parts = []
+    for key, run, values in zip(peers_by_run, runs.to_dict("records"), axes.to_dict("records")):
+        rows = _curve_of_run(run, peers_by_run[key], records_by_run.get(key))
+        parts.append(rows.rename(columns=unique_names(rows, values, LOGGED)).assign(**values))
+    table = pandas.concat(parts, ignore_index=True)
+    first = [*axes, *PROGRESS, *METRICS]
+    return table.reindex(columns=[*first, *table.columns.drop([*first, "final"], errors="ignore"), "final"])
+
+
+def _axes(runs: pandas.DataFrame, labels: list[str]) -> pandas.DataFrame:
+    """Returns the columns that identify each run, ending with the seed."""
+    import pandas
+
+    names = [label for label in labels if label not in ("run", "seed")]
+    # The name of a run is only needed if its settings do not identify it.
+    if runs[[*names, "seed"]].map(str).duplicated().any():
+        names.insert(0, "run")
+    axes = runs[names]
+    # Runs that no label tells apart would pass for the seeds of one experiment, whatever their configs.
+    configs = pandas.DataFrame(list(runs.config), index=runs.index).map(str)
+    experiments = list(axes.map(str).itertuples(index=False, name=None))
+    for key in configs:
+        refined = list(zip(experiments, configs[key], strict=True))
+        is_incidental = f"{key}.".startswith(_INCIDENTAL)
+        if len(set(refined)) > len(set(experiments)) and not is_incidental:
+            column = configs[key].rename(unique_name(key, axes, SETTING))
+            axes, experiments = axes.join(column), refined
+    return axes.join(runs["seed"])
+
+
+def _is_asynchronous(config: dict[str, Any]) -> bool:
+    return bool(config.get("synchronization.mode") == "async")
+
+
+def _curve_of_run(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
+) -> pandas.DataFrame:
+    """Returns the means of the peers' records, followed by the final results."""
+    import pandas
+
+    final = _final_results(run, peers, records)
+    last = pandas.DataFrame([final])
+    rows = pandas.DataFrame({"step": []})
+    if records is not None:
+        rows = _mean_records(run, peers, records)
+    if _reaches_end(rows, final, _is_asynchronous(run["config"])):
+        last = last.combine_first(rows.tail(1).reset_index(drop=True))
+        rows = rows.iloc[:-1]
+    return pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
+
+
+def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) -> bool:
+    if not len(rows):
+        return False
+    if rows.step.iloc[-1] == final["step"]:
+        return True
+    return is_async and rows.seconds.iloc[-1] >= final["seconds"]
+
+
+def _final_results(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
+) -> dict[str, Any]:
+    counted = peers[~peers[EXCLUDED]]
+    others = counted.drop(
+        columns=[*PEER_COLUMNS, *JOB_COLUMNS, "peer", "finished", EXCLUDED, *EVALUATION_COSTS]
+    )
+    final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
+    for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
+        final[name] = run[name]
+    final |= counted[list(LOCAL)].mean().rename(LOCAL).to_dict()
+    final["step"] = _final_step(run, peers, records)
+    return final
+
+
+def _final_step(run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None) -> float:
+    if not _is_asynchronous(run["config"]):
+        return run["steps"]
+    if records is None:
+        return peers.steps.mean()
+    # The records have the job's step, which the peers' own counts only approximate.
+    last_steps = records.groupby("peer").step.max()
+    stayed = last_steps.index.isin(peers.query("finished").peer)
+    if stayed.any():
+        last_steps = last_steps[stayed]
+    return last_steps.mean()
+
+
+def _mean_records(
+    run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame
+) -> pandas.DataFrame:
+    metrics = records.select_dtypes("number").drop(columns=EVALUATION_COSTS, errors="ignore")
+    metrics = metrics.rename(columns=LOCAL).rename(columns=_AVERAGED)
+    is_excluded = records[EXCLUDED].astype(bool)
+    for name in metrics.columns.difference(["peer", *PROGRESS, *COUNTERS, "consensus_distance"]):
+        metrics[name] = metrics[name].mask(is_excluded)
+    metrics[EXCLUDED] = is_excluded.astype(float)
+    finished = peers.query("finished").set_index("peer")
+    if _is_asynchronous(run["config"]):
+        return _mean_by_time(metrics, set(finished.index))
+    return _mean_by_step(metrics, finished, run["steps"])
+
+
+def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
+    """Averages records whose index is a position and a peer.
+
+    Peers may log at different positions, and a mean of only some would jump with their choice. A measurement
+    of a local model therefore counts until its peer has the next one, is excluded, or has left without
+    finishing.
+    """
+    rows = records.groupby(level=0).mean().drop(columns=EXCLUDED)
+    has_left = records["seconds"].unstack().bfill().isna()
+    has_left.loc[:, has_left.columns.isin(finished)] = False
+    has_left |= records[EXCLUDED].unstack().ffill() > 0
+    common = {*PROGRESS, *COUNTERS, *_AVERAGED.values(), "consensus_distance"}
+    for name in rows:
+        if name not in common and not name.startswith(AVERAGED_PREFIX):
+            latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
+            rows[name] = latest.mean(axis=1).where(rows[name].notna())
+    if _BATCH_SHARE in records and "loss" in records:
+        losses = records["loss"].unstack().ffill().mask(has_left)
+        shares = records[_BATCH_SHARE].unstack().ffill().fillna(1).where(losses.notna())
+        weighted_mean = (losses * shares).sum(axis=1) / shares.sum(axis=1)
+        rows["loss"] = weighted_mean.where(rows["loss"].notna())
+    return rows
+
+
+def _mean_by_step(metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int) -> pandas.DataFrame:
+    """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
+    by_step = metrics.groupby(["step", "peer"])
+    records = by_step.mean()
+    evaluated = records.columns.intersection([*LOCAL, *LOCAL.values()])
+    records[evaluated] = by_step[evaluated].last()
+    rows = _mean_of_peers(records, set(finished.index))
+    # A peer that finishes early takes part in the remaining rounds, without recording them.
+    early = finished[finished.steps < last_step]
+    for name in records.columns.intersection(["bytes_sent", "bytes_received"]):
+        counts = records[name].unstack().reindex(rows.index.union([last_step]))
+        counts.loc[last_step] = counts.loc[last_step].fillna(early[name])
+        rows[name] = counts.interpolate("index", limit_area="inside").mean(axis=1)
+    return rows.reset_index()
+
+
+def _mean_by_time(metrics: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
+    """Asynchronous peers reach a step at different times, so this averages their last records in a window."""
+    import pandas
+
+    windows = pandas.cut(metrics.seconds, _TIME_WINDOWS, labels=False).rename("window")
+    latest = metrics.groupby([windows, "peer"]).last()
+    rows = _mean_of_peers(latest, finished)
+    rows["seconds"] = latest.seconds.groupby("window").max()
+    # A peer without a record in the window has not advanced.
+    rows["bytes_sent"] = latest.bytes_sent.unstack().ffill().fillna(0).mean(axis=1)
+    recorded = latest.step.unstack()
+    steps = recorded.ffill().fillna(0)
+    if finished:  # the job has gone on without the peers that had left
+        for peer in set(recorded.columns) - finished:
+            steps[peer] = steps[peer].where(recorded[peer].bfill().notna())
+    rows["step"] = steps.mean(axis=1)
+    return rows.reset_index(drop=True)

@@ -1,0 +1,52 @@
+"""Reads the files ``peer-*.jsonl`` of a run into one data frame."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from .._runtime.errors import Error
+from .columns import COUNTERS, EXCLUDED, LOCAL, LOGGED, PROGRESS, RECORDED, unique_names
+
+if TYPE_CHECKING:
+    import pandas
+
+
+def read_records(files: Iterable[Path], reserved: Iterable[str]) -> pandas.DataFrame:
+    """Returns one row per record. Logged scalars give way to the other columns, and to ``reserved`` names."""
+    import pandas
+
+    records = [record for file in files if file.exists() for record in _with_earlier_values(_parse(file))]
+    if not records:
+        return pandas.DataFrame()
+    scalars = pandas.DataFrame([record.pop("scalars", {}) for record in records]).astype(float)
+    own = pandas.DataFrame(records).drop(columns="logged_only", errors="ignore")
+    # JSON has null for NaN, and strings for infinities.
+    not_parsed = own.select_dtypes(exclude="number").columns.intersection(RECORDED)
+    own = own.astype(dict.fromkeys(not_parsed, float))
+    own[EXCLUDED] = own[EXCLUDED].eq(True) if EXCLUDED in own else False
+    return own.join(scalars.rename(columns=unique_names(scalars, [*reserved, *own], LOGGED)))
+
+
+def _parse(file: Path) -> list[dict[str, Any]]:
+    lines = file.read_bytes().split(b"\n")[:-1]  # a live run may be writing the last line
+    try:
+        return list(json.loads(b"[%b]" % b",\n".join(lines)))
+    except ValueError as error:
+        raise Error(f"{file} is damaged: {error}") from None
+
+
+def _with_earlier_values(records: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Adds a record for each value that a later one of the same name and step has replaced."""
+    for record in records:
+        earlier = record.pop("earlier", None)
+        if earlier:
+            counters = {key: record[key] for key in ("peer", *PROGRESS, *COUNTERS, EXCLUDED) if key in record}
+            for values in itertools.zip_longest(*earlier.values()):
+                scalars = dict(zip(earlier, values, strict=True))
+                own = {name: scalars.pop(name) for name in LOCAL if name in scalars}
+                yield {**counters, **own, "scalars": scalars}
+        yield record

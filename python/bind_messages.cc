@@ -74,6 +74,24 @@ void bind_first_gradient(nb::module_& module) {
   type.def_prop_ro("norm", &wire::FirstGradient::norm);
 }
 
+void bind_gradient_factors(nb::module_& module) {
+  using Logarithms = std::map<std::uint64_t, double>;
+  auto type =
+      bind_message<wire::GradientFactors>(module, "GradientFactors", "How a script has rescaled a gradient.");
+  type.def(
+      "__init__",
+      [](wire::GradientFactors* self, std::uint32_t parameter, const Logarithms& logarithms) {
+        new (self) wire::GradientFactors();
+        self->set_parameter(parameter);
+        self->mutable_logarithms()->insert(logarithms.begin(), logarithms.end());
+      },
+      "parameter"_a, "logarithms"_a);
+  type.def_prop_ro("parameter", &wire::GradientFactors::parameter);
+  type.def_prop_ro("logarithms", [](const wire::GradientFactors& self) {
+    return Logarithms(self.logarithms().begin(), self.logarithms().end());
+  });
+}
+
 void bind_used_rows(nb::module_& module) {
   auto type = bind_message<wire::UsedRows>(module, "UsedRows", "A sample of the rows that a peer has used.");
   type.def(
@@ -156,6 +174,7 @@ void bind_messages(nb::module_& module) {
   bind_step_rate(module);
   bind_loop_exit(module);
   bind_first_gradient(module);
+  bind_gradient_factors(module);
   bind_used_rows(module);
   bind_forwarded_warning(module);
   bind_host_process(module);

@@ -53,7 +53,7 @@ with gossamer.join(model, optimizer, node_group=node, **settings) as gossip:
         loss = nn.functional.cross_entropy(model(tokens).transpose(1, 2), (tokens + 1) % VOCABULARY)
         optimizer.zero_grad()
         loss.backward()
-        gossip.clip_grad_norm_(1.0)
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         gossip.log(loss)
         if gossip.rank == 0 and step == args.steps - 1:

@@ -4,7 +4,7 @@ import collections
 import contextlib
 import time
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -134,7 +134,10 @@ class LocalModelCheck(StepCheck):
     """Warns once if the script saves or evaluates the local model.
 
     Reading the model in every step is part of training, as with a moving average or a teacher, so only an
-    occasional read counts.
+    occasional read counts. A custom rule reads and copies the local model in order to send it.
+
+    Attributes:
+        exports_average: Returns whether a module's ``state_dict()`` has the averaged weights anyway.
     """
 
     _REMEDY = (
@@ -152,6 +155,8 @@ class LocalModelCheck(StepCheck):
         self._steps = 0  # since the models were last identical
         self._last_reads: dict[str, int] = {}
         self._copies_every_step = self._averages_copy = False
+        self._script_mixes = comm.run.algorithm == "custom"
+        self.exports_average: Callable[[nn.Module], bool] = lambda _: False
 
     def keeps_watching(self) -> bool:
         return self._active
@@ -205,15 +210,16 @@ class LocalModelCheck(StepCheck):
             roots = list(self._model)
         for module in roots:
             if not isinstance(module, torch.jit.ScriptModule):
-                hook = add_local_hook(
-                    module.register_forward_pre_hook,
-                    self._forward,
-                    on_copy=lambda: self._read("the script is saving or copying"),
-                )
+                hook = add_local_hook(module.register_forward_pre_hook, self._forward, on_copy=self._copying)
                 self._hooks.enter_context(hook)
 
-    def _saving(self, *_: object) -> None:
-        if self._peer.aborting:  # a stop saves the local weights on purpose
+    def _copying(self) -> None:
+        if not self._script_mixes:
+            self._read("the script is saving or copying")
+
+    def _saving(self, module: nn.Module, *_: object) -> None:
+        # A stop saves the local weights on purpose.
+        if self._peer.aborting or self._script_mixes or self.exports_average(module):
             return
         if self._last_reads.get("state_dict() returns") == self._steps - 1:
             self._copies_every_step = True

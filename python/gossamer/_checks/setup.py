@@ -15,6 +15,7 @@ from .._optim.batch_statistics import Clipping
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .observer import StepCheck
+from .privacy import is_private
 
 
 class ForeignReductionCheck(StepCheck):
@@ -179,7 +180,10 @@ class ManualUpdateCheck(StepCheck):
 
 
 class IdenticalBatchCheck(StepCheck):
-    """Warns if all peers compute the same first gradient. No peer waits for the comparison."""
+    """Notices if all peers compute the same first gradient. No peer waits for the comparison.
+
+    That is a warning if DDP would do the same, and an error if torch.distributed's ranks repeat on each peer.
+    """
 
     _TOPIC = "first-gradient"
 
@@ -195,6 +199,8 @@ class IdenticalBatchCheck(StepCheck):
         return self._sending
 
     def gradient_accumulated(self, index: int) -> None:
+        if self._sending and not self._norms and is_private(self._comm):
+            self._sending = self._receiving = False
         if not self._sending:
             return
         gradient = self._comm.flat.parameters[index].grad
@@ -225,11 +231,18 @@ class IdenticalBatchCheck(StepCheck):
         for sender, data in self._comm.group.receive(self._TOPIC):
             self._received[sender] = FirstGradient.parse(data).norm
         self._receiving = len(self._received) < self._peers
-        if not self._receiving and len(set(self._received.values())) == 1:
-            warnings.warn(
-                "all peers appear to train on identical batches\n"
-                "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed "
-                "each rank differently\n"
-                "with Trainer, Accelerate or Lightning, use gossamer.integrations",
-                stacklevel=2,
+        if self._receiving or len(set(self._received.values())) > 1:
+            return
+        if self._comm.mistakes_node_for_job:
+            raise ConfigError(
+                "all machines train on identical batches, and torch.distributed has the same ranks on each; "
+                "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed by "
+                "gossip.rank; if that is intended, pass node_group=gossamer.node_group() to join()"
             )
+        warnings.warn(
+            "all peers appear to train on identical batches\n"
+            "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed each "
+            "rank differently\n"
+            "with Trainer, Accelerate or Lightning, use gossamer.integrations",
+            stacklevel=2,
+        )

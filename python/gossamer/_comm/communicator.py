@@ -68,6 +68,7 @@ class Communicator:
         has_local_model: Whether this peer's model may differ from those of other peers.
         stages_on_host: Whether the runtime works on a copy of the model in host memory.
         aggregator: The peer that writes the run's log, as of the last step. None while joining.
+        expects_node_world: Whether the script knows that torch.distributed may span only its node.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Communicator:
         groups_hosts: bool,
     ) -> None:
         self._is_isolated = False
+        self.expects_node_world = False
         num_parameters = len(trainable_parameters(model))
         if WorkerHandle.simulated:
             WorkerHandle.simulated.claim(trainable_parameters(model).values())
@@ -473,27 +475,31 @@ class Communicator:
                 message = self.node.all_gather(message)[local_rank]
         return loads(message)
 
-    def all_gather(self, value: Any, *, copies: bool = False, omits_repeats: bool = False) -> dict[int, Any]:
+    def all_gather(
+        self, value: Any, *, copies: bool = False, omits_repeats: bool = False, of_script: bool = False
+    ) -> dict[int, Any]:
         """Returns every process's value, ordered by rank. Absent members of an elastic run are omitted.
 
         Equal values are one object unless ``copies`` is set, because decoding dominates with many peers.
         ``omits_repeats`` allows it to leave out the values that a lower rank has too, which is cheaper still.
+        A value ``of_script`` counts as traffic however small it is, unlike Gossamer's own bookkeeping.
         """
         message = dumps(value)
         with self.guard():
             if self.node:
-                by_rank = self._gather_from_nodes(self.node, message)
+                by_rank = self._gather_from_nodes(self.node, message, of_script)
             else:
-                messages = self.group.all_gather(message, omits_repeats)
+                messages = self.group.all_gather(message, omits_repeats, of_script)
                 by_rank = list(itertools.compress(enumerate(messages), messages))
         decode: Callable[[bytes], Any] = receive
         if not copies:
             decode = functools.cache(receive)
         return {rank: decode(message) for rank, message in by_rank}
 
-    def _gather_from_nodes(self, node: Node, message: bytes) -> list[tuple[int, bytes]]:
+    def _gather_from_nodes(self, node: Node, message: bytes, of_script: bool) -> list[tuple[int, bytes]]:
         """Returns the messages of all processes, with their ranks and ordered by them."""
-        messages = self.group.all_gather(message)  # from the processes that have this one's local rank
+        # They come from the processes that have this one's local rank.
+        messages = self.group.all_gather(message, of_script=of_script)
         self.group.share_eviction()
         by_local_rank = node.all_gather(messages)
         by_rank: list[tuple[int, bytes]] = []
@@ -512,6 +518,13 @@ class Communicator:
             self.group.barrier()
             if self.node:
                 self.node.all_gather(None)
+
+    @property
+    def mistakes_node_for_job(self) -> bool:
+        """Whether torch.distributed spans only this peer, and the script may take it for the whole job."""
+        if self.expects_node_world or self.world_size == self.node_size:
+            return False
+        return dist.is_available() and dist.is_initialized() and dist.get_world_size() <= self.node_size
 
     def count_collectives(self) -> int:
         """Returns how many torch.distributed collectives this process has run in groups of several peers."""

@@ -4,6 +4,7 @@ The C++ ``UpdateRule`` makes the estimates and decides how to clip. This module 
 applies the result on the device. See runtime/worker/update/combined_batch.h and docs/reference/optimizers.md.
 """
 
+import inspect
 import math
 from collections.abc import Callable
 from typing import NamedTuple
@@ -97,7 +98,7 @@ class BatchStatistics:
         if has_others and any(id(p) not in flat.index and p.grad is not None for p in parameters):
             raise ConfigError(
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
-                "joining, or clip it with torch.nn.utils.clip_grad_norm_()"
+                "joining, or clip it in a separate call of torch.nn.utils.clip_grad_norm_()"
             )
         if norm_type != 2 and (self._comm.exchange.in_exact_start or not self.is_exact):
             raise ConfigError(
@@ -152,7 +153,11 @@ class BatchStatistics:
             with torch.no_grad():
                 return node.shards.clip(gradients, max_norm, norm_type)
         parameters = self._comm.flat.parameters
-        return nn.utils.clip_grad_norm_([parameters[index] for index in indices], max_norm, norm_type)
+        norm = nn.utils.get_total_norm(list(gradients.values()), norm_type)
+        scale = inspect.unwrap(nn.utils.clip_grads_with_norm_)  # the wrapper may be redirected to this peer
+        with torch.no_grad():
+            scale([parameters[index] for index in indices], max_norm, norm)
+        return norm
 
     def _measure(self, gradients: dict[int, Tensor]) -> Tensor:
         """Returns this process's share of the squared norm of its peer's gradient, followed by its sketch."""

@@ -214,12 +214,20 @@ class LrScale(Estimator):
                 update.scaled_groups.append((group, scaled.lr_scale))
 
     def _adaptive_traits(self, optimizer: Optimizer) -> Traits | None:
-        """Returns the traits of an optimizer that needs a multiplier, and can be given one."""
+        """Returns the traits of an optimizer that needs a multiplier, and can be given one.
+
+        Raises:
+            ConfigError: It is unknown, and may learn many times more slowly than under DDP.
+        """
         if optimizer in self._disabled:
             return None
         traits = traits_of(optimizer)
         problem = _why_not_scalable(optimizer, traits, self._comm)
         if problem:
+            if traits is None and self._fixed is None and not has_no_known_correction(optimizer):
+                raise ConfigError(
+                    f"{problem[0]}; {problem[1]}; to run it without corrections, pass lr_scale=1"
+                )
             self._disable(optimizer, *problem)
             return None
         if traits and traits.adaptive:

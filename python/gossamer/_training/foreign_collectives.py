@@ -1,52 +1,77 @@
-"""Keeps the collectives of ``torch.distributed`` from hanging a run with ``balance``.
+"""Catches the collectives of ``torch.distributed`` that would give a wrong result, leak or hang."""
 
-Balanced peers take different numbers of micro-batches in a step. A script that makes a collective call after
-every Nth batch, which is safe under DDP, therefore makes it in different steps. The first peer would wait in
-``torch.distributed``, where the runtime cannot see it, and the others would wait for its next exchange.
-"""
-
-import contextlib
-import functools
 import threading
-from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
+from .._checks.privacy import reject_reduced_gradients
 from .._comm.communicator import Communicator
-from .._comm.node import has_process_group
-from .._runtime.peer import WorkerHandle
+from .._runtime.errors import ConfigError
 
-# The methods of ProcessGroup that all of its processes must call, without their underscores. PyTorch has many
-# variants of each, and renames them from time to time.
-_COLLECTIVES = "allreduce", "allgather", "alltoall", "barrier", "broadcast", "gather", "reduce", "scatter"
+# The collectives whose result combines the values of all ranks, and the method of Gossip that replaces each.
+_COMBINING = {
+    "all_reduce": "all_reduce",
+    "reduce": "all_reduce",
+    "reduce_scatter": "all_reduce",
+    "all_gather": "all_gather",
+    "gather": "all_gather",
+}
 
 
-@contextlib.contextmanager
-def checking_collectives(comm: Communicator) -> Iterator[None]:
-    """Precedes each collective of the whole run with a barrier of the runtime, which compares the steps."""
-    thread = threading.get_ident()  # the worker is not thread-safe
+class ForeignCollectives:
+    """Inspects the collectives that this process starts while it trains."""
 
-    def checked(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(method)
-        def check_and_call(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
-            peer = comm.peer
-            is_training = WorkerHandle.current() is peer and not (peer.finishing or peer.aborting)
-            if is_training and threading.get_ident() == thread and group.size() == comm.world_size:
-                # Any other barrier would let this peer go on to wait for a collective that nobody has called.
-                call = f"torch.distributed's {name}()"
-                with peer.calling(call), peer.guard():
-                    peer.group.barrier(f"{call} at step {peer.progress.job_step}")
-            return method(group, *args, **kwargs)
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._thread = threading.get_ident()  # the worker is not thread-safe
+        self._compares_steps = comm.peer.worker.balanced() and comm.group.size > 1 and not comm.run.elastic
 
-        return check_and_call
+    def check(self, name: str, group: dist.ProcessGroup, arguments: Any, by_optimizer: bool) -> None:
+        """Call before a collective. Raises ConfigError if it must not run.
 
-    with contextlib.ExitStack() as restore:
-        if has_process_group() and comm.group.size > 1 and not comm.run.elastic:
-            for attribute, original in list(vars(dist.ProcessGroup).items()):
-                for name in filter(attribute.replace("_", "").startswith, _COLLECTIVES):
-                    restore.callback(setattr, dist.ProcessGroup, attribute, original)
-                    setattr(
-                        dist.ProcessGroup, attribute, checked(name, getattr(dist.ProcessGroup, attribute))
-                    )
-        yield
+        Args:
+            name: That of its function in ``torch.distributed``.
+            group: The processes that take part.
+            arguments: Its tensors, nested in any containers.
+            by_optimizer: Whether an optimizer's own code makes the call.
+        """
+        comm = self._comm
+        if comm.peer.finishing or comm.peer.aborting or threading.get_ident() != self._thread:
+            return
+        if name in _COMBINING:
+            reject_reduced_gradients(comm, arguments)
+            is_partial = group is dist.group.WORLD and comm.mistakes_node_for_job
+            if is_partial and not (by_optimizer or self._belongs_to_parallelism(name)):
+                raise ConfigError(
+                    f"torch.distributed's {name}() covers only this machine, which has {group.size()} of the "
+                    f"job's {comm.world_size} processes; for the whole job, use gossip.{_COMBINING[name]}() "
+                    "and gossip.world_size, or gossip.estimate_mean() for a token count; if you mean this "
+                    "machine, pass node_group=gossamer.node_group() to join()"
+                )
+        if self._compares_steps and group.size() == comm.world_size:
+            self._compare_steps(name)
+
+    def _belongs_to_parallelism(self, name: str) -> bool:
+        """Returns whether FSDP2 or DDP within the node may be making the call."""
+        node = self._comm.node
+        if not (node and node.reduces_gradients):
+            return False
+        if node.sharded and name in ("all_gather", "reduce_scatter"):
+            return True
+        return torch._C._current_graph_task_id() != -1
+
+    def _compare_steps(self, name: str) -> None:
+        """Keeps a run with ``balance`` from hanging, with a barrier of the runtime that compares the steps.
+
+        Balanced peers take different numbers of micro-batches in a step. A script that makes a collective
+        call after every Nth batch, which is safe under DDP, therefore makes it in different steps. The first
+        peer would wait in ``torch.distributed``, where the runtime cannot see it, and the others would wait
+        for its next exchange.
+        """
+        peer = self._comm.peer
+        # Any other barrier would let this peer go on to wait for a collective that nobody has called.
+        call = f"torch.distributed's {name}()"
+        with peer.calling(call), peer.guard():
+            peer.group.barrier(f"{call} at step {peer.progress.job_step}")

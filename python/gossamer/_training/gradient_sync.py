@@ -5,6 +5,7 @@ from collections.abc import Collection, Iterable
 from torch.optim import Optimizer
 
 from .._checks.all_checks import Checks
+from .._checks.privacy import require_local_gradients
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
 from .._comm.measures import measure_magnitudes
@@ -231,6 +232,7 @@ class GradientSync:
 
     def reduce_now(self) -> None:
         """Reduces the gradients without changing the phase, as a late update needs for assigned ones."""
+        require_local_gradients(self._comm)
         if self.communicates:
             self._ready.note_unused()
             self.node.reduce()

@@ -23,8 +23,16 @@ from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_hooked_wrapper
 from .._runtime.peer import WorkerHandle
-from .patches import observe_compiled_autograd, observe_failed_steps, observe_scalers
+from .foreign_collectives import ForeignCollectives
+from .patches import (
+    observe_collectives,
+    observe_compiled_autograd,
+    observe_failed_steps,
+    observe_scalers,
+    redirect_clipping,
+)
 from .step import TrainingStep
+from .torch_clipping import TorchClipping
 
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
@@ -215,6 +223,8 @@ class StepHooks:
         self._step = step
         self._personal_step = personal_step
         self._calls: list[_Call] = []  # the outermost comes first
+        self._collectives = ForeignCollectives(comm)
+        self.clipping = TorchClipping(comm, step)
         cleanup = comm.peer.cleanup
         self.backward = BackwardHooks(comm.flat, step, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
@@ -231,6 +241,13 @@ class StepHooks:
 
     def before_unscaling(self) -> None:
         self._step.before_unscaling()
+
+    def before_collective(self, name: str, group: torch.distributed.ProcessGroup, arguments: Any) -> None:
+        by_optimizer = any(call.is_updating for call in self._calls)  # and not by a hook or a closure
+        self._collectives.check(name, group, arguments, by_optimizer)
+
+    def replace_clipping(self, name: str, parameters: list[Tensor]) -> Callable[..., Any] | None:
+        return self.clipping.replacement(name, parameters)
 
     def before_step(self) -> Callable[[], None]:
         """Returns the function that drops the call of ``step()`` that is about to begin, should it fail."""
@@ -376,21 +393,29 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
     Global hooks also see optimizers that are created after joining. Simulated peers share one pair, because
     PyTorch's list of hooks must not change while a peer is blocked in one of them.
     """
-    if not _hooks_by_peer:
-        _global_hooks.enter_context(register_optimizer_step_pre_hook(_for_current_peer(StepHooks.pre_step)))
-        _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
-        _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.before_step)))
-        _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))
-        before_scaling = _for_current_peer(StepHooks.before_scaling)
-        before_unscaling = _for_current_peer(StepHooks.before_unscaling)
-        _global_hooks.enter_context(observe_scalers(before_scaling, before_unscaling))
+    is_first = not _hooks_by_peer
     _hooks_by_peer[peer] = hooks
     try:
+        if is_first:
+            _install_global_hooks(hooks.clipping.is_enabled)
         yield
     finally:
         del _hooks_by_peer[peer]
         if not _hooks_by_peer:
             _global_hooks.close()
+
+
+def _install_global_hooks(redirects_clipping: bool) -> None:
+    _global_hooks.enter_context(register_optimizer_step_pre_hook(_for_current_peer(StepHooks.pre_step)))
+    _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
+    _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.before_step)))
+    _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))
+    before_scaling = _for_current_peer(StepHooks.before_scaling)
+    before_unscaling = _for_current_peer(StepHooks.before_unscaling)
+    _global_hooks.enter_context(observe_scalers(before_scaling, before_unscaling))
+    _global_hooks.enter_context(observe_collectives(_for_current_peer(StepHooks.before_collective)))
+    if redirects_clipping:
+        _global_hooks.enter_context(redirect_clipping(_for_current_peer(StepHooks.replace_clipping)))
 
 
 def _for_current_peer(method: Callable[..., Any]) -> Callable[..., Any]:

@@ -6,11 +6,29 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
+import torch.distributed as dist
+from torch import Tensor, nn
 from torch._dynamo import compiled_autograd
 from torch.amp import GradScaler
 from torch.autograd.profiler import record_function
 
+from .._runtime.errors import ConfigError
+
 _STEP_SCOPE = "Optimizer.step#"  # followed by the name of the class
+
+# The collectives, by the names of their functions. Each has several methods in ProcessGroup, which PyTorch
+# renames from time to time, but which begin with that name apart from underscores. The first match counts.
+_COLLECTIVES = (
+    "all_reduce",
+    "all_gather",
+    "all_to_all",
+    "barrier",
+    "broadcast",
+    "gather",
+    "reduce_scatter",
+    "reduce",
+    "scatter",
+)
 
 
 @contextlib.contextmanager
@@ -107,8 +125,70 @@ def observe_compiled_autograd(after_pass: Callable[[], None]) -> contextlib.Abst
 
 
 @contextlib.contextmanager
+def observe_collectives(before: Callable[[str, dist.ProcessGroup, Any], None]) -> Iterator[None]:
+    """Reports the name, the group and the arguments of each collective that Python code starts."""
+
+    def reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(method)
+        def report_and_call(group: dist.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
+            before(name, group, args)
+            return method(group, *args, **kwargs)
+
+        return report_and_call
+
+    with contextlib.ExitStack() as patches:
+        for attribute in list(vars(dist.ProcessGroup)):
+            letters = attribute.replace("_", "")
+            name = next((name for name in _COLLECTIVES if letters.startswith(name.replace("_", ""))), None)
+            if name and not attribute.startswith("__"):
+                method = reporting(name, getattr(dist.ProcessGroup, attribute))
+                patches.enter_context(_replacing(dist.ProcessGroup, attribute, method))
+        yield
+
+
+@contextlib.contextmanager
+def redirect_clipping(
+    replacement: Callable[[str, list[Tensor]], Callable[..., Any] | None],
+) -> Iterator[None]:
+    """Lets other functions take the place of those in ``torch.nn.utils`` that clip gradients.
+
+    A script may have imported them by name, so replacing the module's attributes would miss its calls. Each
+    is a decorator's wrapper, however, and this replaces the function that the wrapper calls.
+
+    Args:
+        replacement: Takes the name of the function and the parameters of a call. It returns what to call with
+            the same arguments instead, or None.
+
+    Raises:
+        ConfigError: This release of PyTorch defines the functions in another way.
+    """
+
+    def redirected(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
+        def clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
+            listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+            function = replacement(name, listed) or original
+            return function(listed or parameters, *args, **kwargs)  # PyTorch warns about an empty generator
+
+        return torch.compiler.disable(clip)
+
+    with contextlib.ExitStack() as patches:
+        for name in "clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_":
+            wrapper = getattr(nn.utils, name)
+            original = getattr(wrapper, "__wrapped__", None)
+            cell = next((cell for cell in wrapper.__closure__ or () if cell.cell_contents is original), None)
+            if cell is None or original is None:
+                raise ConfigError(
+                    f"cannot make {name}() of PyTorch {torch.__version__} see the gradients of all peers; "
+                    "upgrade Gossamer, or install an earlier release of PyTorch"
+                )
+            patches.callback(setattr, cell, "cell_contents", original)
+            cell.cell_contents = redirected(name, original)
+        yield
+
+
+@contextlib.contextmanager
 def _replacing(owner: type, name: str, method: Callable[..., Any]) -> Iterator[None]:
-    original = getattr(owner, name)
+    original = vars(owner)[name]
     setattr(owner, name, method)
     try:
         yield

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._checks.all_checks import Checks
+from .._checks.privacy import reject_shared_norm, require_local_gradients
 from .._comm.communicator import Communicator
 from .._comm.measures import are_finite
 from .._comm.tensors import stored_values
@@ -168,6 +169,7 @@ class TrainingStep:
             is_nested: Whether another pass has begun and not ended, as with reentrant checkpointing.
             is_last: False if further passes may add to the gradients before ``end_backward()``.
         """
+        require_local_gradients(self._comm)
         if not is_nested:
             self._notice_discarded_gradients(first)
         if self._balanced:
@@ -220,7 +222,8 @@ class TrainingStep:
         return mean.value
 
     def clip(self, parameters: list[Tensor], max_norm: float, norm_type: float) -> Tensor:
-        """Implements ``Gossip.clip_grad_norm_()``."""
+        """Implements ``Gossip.clip_grad_norm_()``, and PyTorch's function under the update rule."""
+        reject_shared_norm(self._comm)
         statistics = self._estimators.statistics
         indices = statistics.validate_clipping(parameters, norm_type)
         self._end_short_window()
@@ -651,6 +654,12 @@ class TrainingStep:
         """Call after the script has exchanged values with other peers, or has changed which ones count."""
         if self._loop.in_iteration or self.state.phase is Phase.COUNTED:
             self._script_mixed = True
+        self.script_communicated()
+
+    def script_communicated(self) -> None:
+        """Adds the cost of the script's messages to the record of the step that they follow, if any."""
+        if self._loop.has_stepped if self._loop.in_iteration else self.state.phase is Phase.COUNTED:
+            self._reporter.update_costs()
 
     def _record_mixed_model(self) -> None:
         """The metrics of a built-in rule describe the mixed model, so those of the script's rule must too."""

@@ -157,7 +157,9 @@ def test_optimizer_without_lr():
             for parameter in self.param_groups[0]["params"]:
                 parameter.data -= parameter.grad.sign() / 100
 
-    results = launch(train_peer, 2, 3, lambda model: SignDescent(model.parameters(), {"lr": None}))
+    results = launch(
+        train_peer, 2, 3, lambda model: SignDescent(model.parameters(), {"lr": None}), lr_scale=1
+    )
     assert (results[0][1] - flat(mlp(seed=0))).abs().max() == pytest.approx(0.03, abs=1e-5)
 
 
@@ -764,13 +766,31 @@ def test_rejects_updates_without_optimizer():
                 parameter.data -= 0.1 * parameter.grad
 
 
-def test_warns_that_gossip_does_not_broadcast_buffers():
+@pytest.mark.filterwarnings("error")
+def test_accepts_broadcast_buffers_silently():
+    """timm passes it."""
+
     def run():
         model = mlp(norm=True)
-        with pytest.warns(match="broadcast_buffers=True applies only"):
-            join(model, sgd(model), "d-psgd", broadcast_buffers=True).finish()
+        join(model, sgd(model), broadcast_buffers=True).finish()
 
     launch(run, 2)
+
+
+@pytest.mark.filterwarnings("error")
+@pytest.mark.parametrize("every", [1, 3])
+def test_custom_rule_may_read_and_copy_the_local_model(every):
+    def run():
+        model = mlp(device="cpu")
+        optimizer = sgd(model)
+        with join(model, optimizer, "custom") as gossip:
+            for step in gossip.steps(8):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+                if step % every == 0:
+                    gossip.exchange([model.state_dict(), flat(copy.deepcopy(model))], [1 - gossip.rank])
+
+    gossamer.simulate(run, 2)
 
 
 def test_optimizers_inside_backward():

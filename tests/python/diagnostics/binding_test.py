@@ -38,6 +38,10 @@ MESSAGES = {
         b"\x08\x02\x10\x06\x18\x01\x20\x04",
     ),
     "FirstGradient": ({"norm": 1 / 3}, b"\x09" + struct.pack("<d", 1 / 3)),
+    "GradientFactors": (
+        {"parameter": 3, "logarithms": {7: -0.5}},
+        b"\x08\x03\x12\x0b\x08\x07\x11" + struct.pack("<d", -0.5),
+    ),
     "UsedRows": ({"table": "w", "rows": [0, 7], "reused": 1}, b"\x0a\x01w\x12\x02\x00\x07\x18\x01"),
     "ForwardedWarning": ({"text": "slow"}, b"\x0a\x04slow"),
     "HostProcess": (

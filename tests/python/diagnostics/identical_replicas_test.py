@@ -62,10 +62,10 @@ def zero_redundancy(params):
 @pytest.mark.long
 @pytest.mark.parametrize("make_optimizer", [Sharded, zero_redundancy])
 def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
-    def fit(algorithm, steps):
+    def fit(algorithm, steps, **settings):
         model = nn.ParameterList(torch.zeros(4, 4) for _ in range(2))
         optimizer = make_optimizer(model.parameters())
-        with join(model, optimizer, algorithm):
+        with join(model, optimizer, algorithm, **settings):
             for _ in range(steps):
                 optimizer.zero_grad()
                 sum((weight - rank()).square().sum() / 2 for weight in model).backward()
@@ -75,7 +75,7 @@ def test_optimizer_that_communicates_needs_all_reduce(make_optimizer):
     def run():
         dist.init_process_group("gloo")
         assert_close(fit("all-reduce", 60), torch.full((32,), 0.5), 1e-3)
-        fit("auto", 1)
+        fit("auto", 1, lr_scale=1)
 
     with raises("step() runs torch.distributed collectives", "single-device"):
         launch(run, 2)
@@ -96,7 +96,7 @@ def test_groups_across_nodes_count_whatever_their_size():
         optimizer = Communicating(model.parameters())
         optimizer.register_step_pre_hook(lambda *_: dist.barrier(across))  # hooks are the script's code
         optimizer.register_step_post_hook(lambda *_: dist.barrier(across))
-        with join(model, optimizer, node_group=node):
+        with join(model, optimizer, node_group=node, lr_scale=1):
             train(model, optimizer, 3)
             groups.append(across)
             with raises("runs torch.distributed collectives"):
@@ -172,7 +172,7 @@ def test_rejects_optimizer_that_discards_mixing(registered):
             register_optimizer(MasterSgd, adaptive=False)
         model = mlp()
         optimizer = MasterSgd(model.parameters(), lr=0.1)
-        with join(model, optimizer):
+        with join(model, optimizer, lr_scale=1):
             train(model, optimizer, 30)
 
     with raises("MasterSgd.step() overwrites the weights", "weight_copy"):

@@ -33,8 +33,8 @@ def warns(fragment, *remedies, marks=()):
     return register
 
 
-def start(make_optimizer=sgd, norm=False, **settings):
-    model = mlp(norm=norm, device="cpu")
+def start(make_optimizer=sgd, **settings):
+    model = mlp(device="cpu")
     optimizer = make_optimizer(model)
     if "algorithm" not in settings:
         settings["exact_steps"] = 1
@@ -68,35 +68,6 @@ def same_loader(remedy, _):
     with gossip:
         for inputs in DataLoader(data, 2, sampler=sampler):
             model(inputs).square().mean().backward()
-            optimizer.step()
-
-
-@warns("rescales most gradients", "gossip.estimate_mean()")
-def local_token_counts(remedy, _):
-    gossip, model, optimizer = start()
-    with gossip:
-        for step in gossip.steps(20):
-            optimizer.zero_grad()
-            loss_of(model, step, gossip.rank).backward()
-            count = 2 + step * (7 + gossip.rank) % 11  # the same in the exact start
-            if remedy:
-                count = gossip.estimate_mean(count)
-            for parameter in model.parameters():
-                parameter.grad /= count
-            optimizer.step()
-
-
-@warns("rescales most gradients", "gossip.clip_grad_norm_()")
-def local_clipping(remedy, _):
-    gossip, model, optimizer = start()
-    with gossip:
-        for step in gossip.steps(20):
-            optimizer.zero_grad()
-            loss_of(model, step, gossip.rank).backward()
-            if remedy:
-                gossip.clip_grad_norm_(0.01)
-            else:
-                nn.utils.clip_grad_norm_(model.parameters(), 0.01)
             optimizer.step()
 
 
@@ -180,11 +151,6 @@ def personal_module(remedy, _):
             personal.step()
 
 
-@warns("broadcast_buffers=True applies only", "Remove the argument")
-def broadcast_under_gossip(remedy, _):
-    start(norm=True, **({} if remedy else {"broadcast_buffers": True}))[0].finish()
-
-
 class SetsItsRate(torch.optim.AdamW):
     def step(self):
         for group in self.param_groups:
@@ -215,16 +181,6 @@ def new_optimizer_class():
                 parameter.data -= 0.01 * parameter.grad
 
     return Descent
-
-
-@warns("is not a known optimizer", "gossamer.register_optimizer()")
-def unknown_optimizer(remedy, _):
-    kind = new_optimizer_class()
-    if remedy:
-        gossamer.register_optimizer(kind, adaptive=False)
-    gossip, _, optimizer = start(lambda model: kind(model.parameters(), {"lr": 0.01}))
-    with gossip:
-        list(train(gossip, optimizer))
 
 
 @pytest.mark.sampled

@@ -42,6 +42,7 @@ MESSAGES = [
     _core.StepRate(1, -1, 0.1, 2),
     _core.LoopExit(1, 2, True, 3),
     _core.FirstGradient(1.5),
+    _core.GradientFactors(1, {2: 0.5}),
     _core.UsedRows("table", [1, 2], 1),
     _core.ForwardedWarning("text"),
     _core.HostProcess("host", 1, True, 2, 3),

@@ -261,8 +261,8 @@ class Trainer:
 
 
 def expected_error(loop, settings):
-    # PyTorch's clipping cannot wait for the reduction of a window that turns out to be short.
-    if loop.accumulation == "argument" and loop.clipping == "torch":
+    # Without the update rule, PyTorch's clipping cannot wait for the reduction of a window that is short.
+    if loop.accumulation == "argument" and loop.clipping == "torch" and "algorithm" in settings:
         return "fewer backward passes than gradient_accumulation_steps"
     # Each iteration is a step, and a step of all-reduce is its reduction.
     if loop.loop == "steps" and skips_without_reducing(loop) and settings.get("algorithm") == "all-reduce":

@@ -141,14 +141,14 @@ def test_mistake_that_begins_late_is_found_by_the_next_inspection(monkeypatch):
     def run():
         model = mlp(device="cpu")
         with gossamer.join(model, optimizer := sgd(model), exact_steps=0) as gossip:
-            for step in gossip.steps(58):
+            for step in gossip.steps(66):
                 optimizer.zero_grad()
                 loss_of(model, step, gossip.rank).backward()
                 if step > 20:
-                    nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+                    model[2].bias.grad /= model[2].bias.grad.norm()
                 optimizer.step()
 
-    with pytest.warns(UserWarning, match="rescales most gradients"):
+    with pytest.raises(gossamer.Error, match="rescales most gradients"):
         gossamer.simulate(run, 2)
 
 

@@ -1,10 +1,10 @@
 """Clipping and means over the combined batch, compared with the true values from NumPy or one process."""
 
 import contextlib
+import functools
 import json
 import math
 import subprocess
-import warnings
 
 import numpy
 import pytest
@@ -761,15 +761,32 @@ def test_clipping_keeps_the_rate_of_a_rare_class():
         return model[0].sigmoid().item()
 
     expected = train("combined batch")
-    with warnings.catch_warnings():
-        warnings.filterwarnings("error", ".*rescales")
-        assert gossamer.simulate(lambda: train("gossip"), 8).values[0] == pytest.approx(expected, rel=0.1)
-    with pytest.warns(UserWarning, match=r"gossip\.clip_grad_norm_"):
-        assert gossamer.simulate(lambda: train("local"), 8).values[0] < 0.7 * expected
+    for clipping in "gossip", "torch":
+        assert gossamer.simulate(functools.partial(train, clipping), 8).values[0] == pytest.approx(
+            expected, rel=0.1
+        )
+    # Each peer clips its own gradient, as published.
+    assert gossamer.simulate(lambda: train("torch"), 8, algorithm="d-psgd").values[0] < 0.7 * expected
 
 
 def clip_locally(gossip, model, step):
-    nn.utils.clip_grad_norm_(model.parameters(), 0.01)
+    norm = nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()])
+    divide(model, norm / 0.01)
+
+
+def clamp(gossip, model, step):
+    for parameter in model.parameters():
+        parameter.grad.clamp_(-0.01, 0.01)
+
+
+def centralize(gossip, model, step):
+    for parameter in model.parameters():
+        parameter.grad -= parameter.grad.mean(-1, keepdim=True)
+
+
+def add_noise(gossip, model, step):
+    for parameter in model.parameters():
+        parameter.grad += 0.05 * torch.randn_like(parameter)
 
 
 def divide(model, divisor):
@@ -792,33 +809,51 @@ def decay(gossip, model, step):
         parameter.grad.add_(parameter.detach(), alpha=1e-4)
 
 
+def own_count(gossip, step):
+    return 3 + step * (1 + gossip.rank * (step > 2)) % 5  # the same on both peers in the exact start
+
+
 RESCALING = {
-    "two means": (divide_by_first_of_two_means, 0),
-    "previous mean": (divide_by_previous_mean, 0),
-    "manual weight decay": (decay, 0),
-    "by norm": (clip_locally, 1),
-    "by value": (lambda gossip, model, step: nn.utils.clip_grad_value_(model.parameters(), 0.05), 1),
+    "two means": (divide_by_first_of_two_means, False),
+    "previous mean": (divide_by_previous_mean, False),
+    "manual weight decay": (decay, False),
+    "centralization": (centralize, False),
+    "noise": (lambda gossip, model, step: step > 2 and add_noise(gossip, model, step), False),
+    "by norm": (clip_locally, True),
+    "by value": (clamp, True),
     "after measuring": (
         lambda gossip, *rest: (gossip.clip_grad_norm_(math.inf), clip_locally(None, *rest)),
-        1,
+        True,
     ),
-    "local count": (lambda gossip, model, step: (gossip.estimate_mean(1), divide(model, 3 + step % 5)), 1),
-    "estimated count": (lambda gossip, model, step: divide(model, 2 * gossip.estimate_mean(3 + step % 5)), 0),
-    "high threshold": (lambda gossip, model, step: nn.utils.clip_grad_norm_(model.parameters(), 100), 0),
-    "accumulation and loss scaling": (lambda gossip, model, step: divide(model, 3 * 2**step), 0),
+    "local count": (lambda gossip, model, step: divide(model, own_count(gossip, step)), True),
+    "estimated count": (
+        lambda gossip, model, step: divide(model, 2 * gossip.estimate_mean(own_count(gossip, step))),
+        False,
+    ),
+    "exact count": (
+        lambda gossip, model, step: divide(model, gossip.all_reduce(own_count(gossip, step))),
+        False,
+    ),
+    "pytorch": (lambda gossip, model, step: nn.utils.clip_grad_norm_(model.parameters(), 0.01), False),
+    "accumulation and loss scaling": (lambda gossip, model, step: divide(model, 3 * 2**step), False),
 }
 
 
-@pytest.mark.long_except("estimated count")
+def refusing_rescaling(is_refused):
+    return raises("rescales most gradients", "clip_grad_norm_()") if is_refused else contextlib.nullcontext()
+
+
+@pytest.mark.long_except("estimated count", "exact count", "by norm")
 @pytest.mark.parametrize(
-    ("rescale", "count", "settings"),
+    ("rescale", "is_refused", "settings"),
     [
         *(pytest.param(*case, {"exact_steps": 3}, id=name) for name, case in RESCALING.items()),
-        pytest.param(clip_locally, 0, {"exact_steps": 30}, id="exact start"),
-        pytest.param(clip_locally, 0, SETTINGS["all-reduce"], id="all-reduce"),
+        pytest.param(clip_locally, False, {"exact_steps": 30}, id="exact start"),
+        pytest.param(clip_locally, False, SETTINGS["all-reduce"], id="all-reduce"),
+        pytest.param(clip_locally, False, {"algorithm": "d-psgd"}, id="as published"),
     ],
 )
-def test_warns_once_about_local_rescaling(rescale, count, settings):
+def test_refuses_local_rescaling(rescale, is_refused, settings):
     def run():
         model = mlp()
         model[0].bias.register_hook(lambda gradient: gradient * 1e-6)  # as before a normalization layer
@@ -826,14 +861,12 @@ def test_warns_once_about_local_rescaling(rescale, count, settings):
         with gossamer.join(model, optimizer) as gossip:
             for step in range(22):
                 optimizer.zero_grad()
-                loss_of(model, step).backward()
+                loss_of(model, step, gossip.rank).backward()
                 rescale(gossip, model, step)
                 optimizer.step()
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with refusing_rescaling(is_refused):
         gossamer.simulate(run, 2, **settings)
-    assert sum("rescales most gradients" in str(warning.message) for warning in caught) == count
 
 
 @pytest.mark.parametrize("clipping", ["local", "gossip"])
@@ -850,10 +883,8 @@ def test_rescaling_check_covers_sparse_gradients(clipping):
                 clip_locally(gossip, model, step) if clipping == "local" else gossip.clip_grad_norm_(0.01)
                 optimizer.step()
 
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with refusing_rescaling(clipping == "local"):
         gossamer.simulate(run, 2)
-    assert any("rescales most" in str(warning.message) for warning in caught) == (clipping == "local")
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)

@@ -392,22 +392,19 @@ class Unknown(torch.optim.AdamW):
 
 
 @pytest.mark.long
-def test_unknown_optimizer_trains_without_the_multiplier():
+def test_unknown_optimizer_trains_only_if_the_multiplier_is_turned_off():
     def run(kind, lr_scale, **settings):
         model = mlp()
         optimizer = kind(model.parameters())
-        settings["lr_scale"] = lr_scale
-        with warnings.catch_warnings(record=True) as caught, join(model, optimizer, **settings):
-            warnings.simplefilter("always")
+        with join(model, optimizer, lr_scale=lr_scale, **settings):
             train(model, optimizer, 40)
-        return flat(model), sum("register_optimizer()" in str(warning.message) for warning in caught)
+        return flat(model)
 
-    (weights, count), _ = launch(run, 2, Unknown, "auto")
-    assert count == 1
-    assert_identical(launch(run, 2, Unknown, 1)[0], (weights, 0))
+    with raises("Unknown is not a known optimizer", "register_optimizer()", "lr_scale=1"):
+        launch(run, 2, Unknown, "auto")
     # Its momentum is unknown too, so it neither looks ahead nor is damped, as in the published algorithm.
     known = functools.partial(run, torch.optim.AdamW, 1, algorithm="one-bit-gossip", overlap="delayed")
-    assert_identical(launch(known, 2)[0], (weights, 0))
+    assert_identical(launch(run, 2, Unknown, 1)[0], launch(known, 2)[0])
 
 
 def test_rejects_scaling_an_unknown_optimizer():

@@ -435,7 +435,7 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
             )
         else:
             optimizer = sgd(model, momentum=0.9)
-        settings = {"exact_steps": 2, "out": None}
+        settings = {"exact_steps": 2, "out": None, "lr_scale": 1}
         if not sharded:  # the same mixing without lookahead and damping
             settings |= {"algorithm": "one-bit-gossip", "overlap": "delayed"}
         with gossamer.join(model, optimizer, node_group=node, **settings):

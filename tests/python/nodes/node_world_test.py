@@ -1,0 +1,111 @@
+"""Scripts for which torch.distributed spans one machine of the job, as under --nproc-per-node."""
+
+import os
+
+import pytest
+import torch
+import torch.distributed as dist
+from helpers.nodes import needs_fsdp, replicate, shard
+from helpers.training import loss_of, mlp, raises, sgd
+from launching import launch
+from torch.distributed import all_reduce
+
+import gossamer
+
+
+def on_machines(function, size, directory):
+    """Calls the function in two machines with that many processes, each with a world of its own."""
+
+    def run():
+        machine, local_rank = divmod(int(os.environ["RANK"]), size)
+        os.environ.update(GOSSAMER_RANK=str(machine), GOSSAMER_PEERS="2", GOSSAMER_NPROC_PER_NODE=str(size))
+        os.environ.update(RANK=str(local_rank), WORLD_SIZE=str(size))
+        os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(size))
+        store = dist.FileStore(str(directory / f"store-{machine}"), size)
+        dist.init_process_group("gloo", store=store, rank=local_rank, world_size=size)
+        return function()
+
+    return launch(run, 2 * size)
+
+
+def train(model, optimizer, each_step=lambda gossip: None, **settings):
+    with gossamer.join(model, optimizer, exact_steps=2, out=None, **settings) as gossip:
+        for step in gossip.steps(4):
+            optimizer.zero_grad()
+            loss_of(model, step, gossip.rank).backward()
+            optimizer.step()
+            each_step(gossip)
+    return gossip.step
+
+
+@pytest.mark.parametrize("size", [1, 2])
+def test_refuses_what_combines_values_over_one_machine(size, tmp_path):
+    def each_step(gossip):
+        count = torch.ones(1)
+        for call, remedy in [
+            (lambda: all_reduce(count), "gossip.all_reduce()"),
+            (lambda: dist.all_reduce(count, group=dist.group.WORLD, async_op=True), "gossip.estimate_mean()"),
+            (lambda: dist.reduce(count, 0), "gossip.all_reduce()"),
+            (lambda: dist.all_gather([count.clone() for _ in range(size)], count), "gossip.all_gather()"),
+            (lambda: dist.all_gather_object([None] * size, 1), "gossip.all_gather()"),
+        ]:
+            with raises(f"has {size} of the job's {2 * size} processes", remedy, "node_group="):
+                call()
+        dist.barrier()
+        assert gossip.all_reduce(count, "sum") == 2 * size
+
+    def run():
+        model, count = mlp(), torch.ones(1)
+        dist.all_reduce(count)  # before and after training, nothing is known about the job
+        train(model, sgd(model), each_step)
+        dist.all_reduce(count)
+        return count.item()
+
+    assert on_machines(run, size, tmp_path) == [size**2] * 2 * size
+
+
+@pytest.mark.long_except("1-join")
+@pytest.mark.parametrize("place", ["join", "collective"])
+@pytest.mark.parametrize("size", [1, 2])
+def test_node_group_says_that_the_machine_is_meant(size, place, tmp_path):
+    def run():
+        model, node, count = mlp(), gossamer.node_group(), torch.ones(1)
+        if place == "join":
+            train(model, sgd(model), lambda _: dist.all_reduce(count), node_group=node)
+        else:
+            train(model, sgd(model), lambda _: dist.all_reduce(count, group=node))
+        return count.item()
+
+    assert on_machines(run, size, tmp_path) == [size**4] * 2 * size
+
+
+class Communicating(torch.optim.SGD):
+    def step(self, closure=None):
+        dist.all_reduce(torch.ones(1))
+        return super().step(closure)
+
+
+@pytest.mark.long_except("optimizer")
+@pytest.mark.parametrize("user", ["optimizer", "ddp", pytest.param("fsdp", marks=needs_fsdp)])
+def test_optimizers_and_parallelism_may_use_the_world(user, tmp_path):
+    def run():
+        model = mlp()
+        if user == "optimizer":
+            return train(model, Communicating(model.parameters(), lr=0.1), lr_scale=1)
+        model = (shard if user == "fsdp" else replicate)(model, dist.group.WORLD)
+        return train(model, sgd(model))
+
+    assert on_machines(run, 2, tmp_path) == [4] * 4
+
+
+def test_refuses_batches_that_are_chosen_by_the_repeating_ranks(tmp_path):
+    def run():
+        model = mlp()
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, out=None) as gossip:
+            for step in gossip.steps(10):
+                loss_of(model, step, dist.get_rank()).backward()
+                optimizer.step()
+
+    with raises("identical batches", "gossip.rank"):
+        on_machines(run, 1, tmp_path)

@@ -13,6 +13,7 @@ from .._comm.header import BufferPacking
 from .._comm.local_group import UNNAMED_COLLECTIVE
 from .._comm.tensors import checksum
 from .._runtime.errors import ConfigError
+from .averaged_state import AveragedState
 from .buffers import broadcast_buffers
 from .gossip import Gossip
 from .step_state import Phase
@@ -76,6 +77,10 @@ class DdpGossip(Gossip):
         super().__init__(model, **settings)
         self.sync_requests = self._step.sync.requests
         self.backward_hooks = self._steps.backward
+        self._averaged_state = AveragedState(self._comm.flat.model)
+        self._averaged_state_after: int | None = None  # the steps that this process had taken
+        self._checks.local_model.exports_average = self._averaged_state.covers
+        self._peer.cleanup.callback(self.forget_averaged_state_dict)
         self.forward_buffers: BufferPacking | None = None
         if self._broadcasts_in_forward and self._reduces_exactly() and self.world_size > 1:
             packing = BufferPacking(self._comm.flat.model)
@@ -114,6 +119,28 @@ class DdpGossip(Gossip):
         if self.forward_buffers and self.active and self._reduces_exactly():
             with self._peer.calling("forward()"):
                 broadcast_buffers(self._comm, self.forward_buffers, _FORWARD_REMEDY)
+
+    def average_state_dict(self) -> None:
+        """Collective: makes the model's ``state_dict()`` return the averaged model. Training is unaffected.
+
+        It does nothing where a collective would affect it: in the iterations of an asynchronous or elastic
+        loop, whose peers would have to meet in one step, and in the setup of a peer that joins late.
+        """
+        run, taken = self._comm.run, self._step.taken
+        if not (self.active and self._comm.has_local_model) or self.in_exact_start or self.is_averaged:
+            return
+        if self._loop.in_iteration and (run.asynchronous or run.elastic):
+            return
+        if self.rejoined and not self._loop.has_started:
+            return
+        if (taken or self.step) and taken != self._averaged_state_after:
+            self._averaged_state_after = taken
+            self._averaged_state.capture(self.averaged_model)
+
+    def forget_averaged_state_dict(self) -> None:
+        """Undoes ``average_state_dict()``, and frees its copy. Call it when training goes on."""
+        self._averaged_state.clear()
+        self._averaged_state_after = None
 
     def training_passes(self) -> contextlib.AbstractContextManager[None]:
         """Declares that the backward passes inside the block are for training, and that no others are."""

@@ -47,13 +47,16 @@ def read_as_member(
     return loader
 
 
-def warn_about_split_batches(gossip: FrameworkGossip, accelerator: Accelerator) -> None:
-    """Call for a standalone member."""
+def reject_split_batches(gossip: FrameworkGossip, accelerator: Accelerator) -> None:
+    """Call for a standalone member. Raises ConfigError if it would take a whole batch of the job."""
     if accelerator.split_batches and gossip.num_nodes > 1:
-        gossip.warn(
-            "split_batches divides a batch only within each member, so a step has more samples than under "
-            "DDP; turn it off, and divide the batch size by the number of processes"
+        raise ConfigError(
+            "split_batches divides a batch only within each member, so a step would have more samples than "
+            "under DDP; turn it off, and divide the batch size by the job's number of processes"
         )
+
+
+warn_about_split_batches = reject_split_batches
 
 
 def prepare_own_pace(loader: Any) -> None:

@@ -29,7 +29,7 @@ from ._common import (
     sharding_remedy,
     training_passes,
 )
-from ._dealing import collective_in_micro_batch, deal, read_as_member, warn_about_split_batches
+from ._dealing import collective_in_micro_batch, deal, read_as_member, reject_split_batches
 from ._job_record import resume_job, save_job_record
 
 __all__ = ["GossipAccelerator"]
@@ -42,9 +42,9 @@ FrameworkGossip.export_torchrun_variables()
 class GossipAccelerator(Accelerator):
     """An ``Accelerator`` that trains the prepared models with Gossamer instead of DDP.
 
-    Evaluate and export inside ``averaged_model()``, and call ``end_training()`` at the end. An elastic run
-    iterates over ``gossip.steps()`` or ``gossip.epochs()``, and passes its training data to
-    ``prepare_training_data()``.
+    Evaluate inside ``averaged_model()``, export there or after ``wait_for_everyone()``, and call
+    ``end_training()`` at the end. An elastic run iterates over ``gossip.steps()`` or ``gossip.epochs()``, and
+    passes its training data to ``prepare_training_data()``.
 
     Args:
         *args: Arguments of ``Accelerator``.
@@ -209,7 +209,7 @@ class GossipAccelerator(Accelerator):
         for loader in self._training_loaders:
             if loader in self._divided_loaders:
                 continue
-            warn_about_split_batches(gossip, self)
+            reject_split_batches(gossip, self)
             if dealt := self._deal(gossip, loader):
                 dealt.dealer.follow_steps()
                 if loader.told_length not in (None, len(dealt)):
@@ -296,6 +296,15 @@ class GossipAccelerator(Accelerator):
         """Collective: temporarily replaces the prepared models with their averages over all peers."""
         return averaged(self.gossip)
 
+    def wait_for_everyone(self) -> None:
+        """Collective: also makes the models' ``state_dict()`` return their averages, until training goes on.
+
+        The main process can therefore export alone, as under DDP. The parameters keep their local values.
+        """
+        super().wait_for_everyone()
+        if self.gossip:
+            self.gossip.average_state_dict()
+
     @contextlib.contextmanager
     def accumulate(self, *models: nn.Module) -> Iterator[None]:
         """Accumulates the gradients of one batch. In ``gossip.epochs()``, call it once for each."""
@@ -362,6 +371,7 @@ class GossipAccelerator(Accelerator):
             if not self._has_trained and isinstance(loader, DataLoader):  # only now is its purpose known
                 gossip.declare_data(loader, self.gradient_accumulation_steps)
             self._has_trained = True
+            gossip.forget_averaged_state_dict()
             self._windows.backward_passes += 1
             gossip.attach(*self._optimizers)
             gossip.log_loss(loss)

@@ -62,9 +62,8 @@ class Position:
     @classmethod
     def load(cls, epoch: int, step: int, state: dict[str, Any]) -> "Position":
         """Inverts ``state_dict()``. Raises MalformedError unless all values are counts."""
-        used = state["offset"]
-        due = state.get("due", used)
-        first_step, first_used, first_due = state.get("origin", (step, used, due))
+        used, due = state["offset"], state["due"]
+        first_step, first_used, first_due = state["origin"]
         check_counts(step, used, due, first_step, first_used, first_due)
         repeats = tuple((start, list(positions)) for start, positions in state["repeats"])
         for start, positions in repeats:
@@ -105,13 +104,7 @@ class Dealer:
         self, order: Order, shares: Shares, nominal: int, place: tuple[int, int] | None = None
     ) -> None:
         self.order, self.nominal, self._shares = order, nominal, shares
-        rank, self._processes = place or (shares.rank, shares.processes)
-        self._ranks_by_peer, self._peer, self._rank = shares.ranks_by_peer, shares.peer, rank
-        self._turn = 0  # from 1 on for a later machine, which has no share without balance
-        if not shares.balanced:
-            self._ranks_by_peer = [[index] for index in range(self._processes)]
-            self._turn, self._rank = divmod(rank, self._processes)
-            self._peer = self._rank
+        self.set_place(place)
         self.is_compared = not (shares.has_dealer or shares.asynchronous)
         shares.has_dealer = True
         self._epoch: int | None = None
@@ -125,6 +118,17 @@ class Dealer:
         )
         self._pace: int | None = None  # the batches that the script has read in the last measured step
         self._has_told_count = False  # whether ``Gossip.micro_batches`` has followed this dataset
+
+    def set_place(self, place: tuple[int, int] | None) -> None:
+        """Changes the argument of that name."""
+        shares, self.place = self._shares, place
+        rank, self._processes = place or (shares.rank, shares.processes)
+        self._ranks_by_peer, self._peer, self._rank = shares.ranks_by_peer, shares.peer, rank
+        self._turn = 0  # from 1 on for a later machine, which has no share without balance
+        if not shares.balanced:
+            self._ranks_by_peer = [[index] for index in range(self._processes)]
+            self._turn, self._rank = divmod(rank, self._processes)
+            self._peer = self._rank
 
     def __len__(self) -> int:
         """Returns the batches per epoch of a process under DDP."""

@@ -19,6 +19,7 @@ class EpochPosition:
         read: With ``balance``, the batches that each peer has read at its own pace.
         short_length: The steps per epoch of the asynchronous processes that have one less than the others.
         regular_steps: Those of the first machines, until a later one has compared its own.
+        reseeded_epoch: See ``BatchOrder``.
     """
 
     epoch: int = 0
@@ -29,6 +30,7 @@ class EpochPosition:
     read: dict[int, int] = dataclasses.field(default_factory=dict)
     short_length: int = 0
     regular_steps: int = 0
+    reseeded_epoch: int | None = None
 
     def start_at(self, step: int, used: int = 0) -> None:
         """Makes the epoch, or its rest after ``used`` dealt items, begin at this step."""

@@ -2,13 +2,15 @@
 
 import contextlib
 import copy
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, IterableDataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from .._runtime import rng
+
+_MAX_WRAPPED_LOADERS = 256  # a longer list in a wrapper holds data
 
 
 def samplers_of(loader: Any) -> list[Any]:
@@ -23,11 +25,58 @@ def samplers_of(loader: Any) -> list[Any]:
         samplers.append(inner)
 
 
-def set_epoch(loader: Any, epoch: int) -> None:
-    """Calls ``set_epoch()`` on a data loader, its samplers and its dataset, where they have it."""
-    for owner in loader, *samplers_of(loader), getattr(loader, "dataset", None):
-        if owner is not None and hasattr(owner, "set_epoch"):
-            owner.set_epoch(epoch)
+def wrapped_loaders(wrapper: Any) -> list[DataLoader[Any]]:
+    """Returns the DataLoaders among the attributes of a wrapper, such as a prefetcher, and of nested ones."""
+    if isinstance(wrapper, DataLoader):
+        return []
+    found, seen = [], {id(wrapper)}
+    values = list(getattr(wrapper, "__dict__", {}).values())
+    for value in values:  # it grows
+        if id(value) in seen or isinstance(value, Dataset | torch.nn.Module):
+            continue
+        seen.add(id(value))
+        if isinstance(value, DataLoader):
+            found.append(value)
+        elif isinstance(value, list | tuple | Mapping):
+            if len(value) <= _MAX_WRAPPED_LOADERS:
+                values += value.values() if isinstance(value, Mapping) else value
+        elif isinstance(value, Iterable):
+            values += getattr(value, "__dict__", {}).values()
+    return found
+
+
+def parts_of(loader: Any, unwraps: bool = True) -> list[Any]:
+    """Returns a loader, its samplers and its dataset and, if it ``unwraps``, those that a wrapper holds."""
+    parts = [loader, *samplers_of(loader), getattr(loader, "dataset", None)]
+    if unwraps and not isinstance(loader, DataLoader):
+        parts += [getattr(loader, name, None) for name in ("batch_sampler", "sampler")]
+        for inner in wrapped_loaders(loader):
+            parts += parts_of(inner)
+    return list({id(part): part for part in parts if part is not None}.values())
+
+
+def set_epoch(loader: Any, epoch: int, unwraps: bool = True) -> None:
+    """Calls ``set_epoch()`` on the ``parts_of()`` a loader. A wrapper that has one passes it on by itself."""
+    for part in parts_of(loader, unwraps and not hasattr(loader, "set_epoch")):
+        if hasattr(part, "set_epoch"):
+            part.set_epoch(epoch)
+
+
+def keeps_iterator(loader: Any) -> bool:
+    """Returns whether this is a subclass of DataLoader whose passes all come from one iterator."""
+    if not isinstance(loader, DataLoader):
+        return False
+    return any(isinstance(value, Iterator) for name, value in vars(loader).items() if name != "_iterator")
+
+
+def repeat_previous_pass(loader: Any, previous: int) -> None:
+    """Reads a pass if the workers of a kept iterator draw the next one's order before ``set_epoch()``."""
+    for each in loader, *wrapped_loaders(loader):
+        if keeps_iterator(each) and each.num_workers and exact_length(each):
+            with rng.preserved():
+                set_epoch(each, previous)
+                for _ in each:
+                    pass
 
 
 def stated_length(loader: Any) -> int:
@@ -91,8 +140,9 @@ def with_batch_sampler(loader: DataLoader[Any], batch_sampler: Iterable[Any]) ->
 
 
 def generators_of(loader: Any) -> list[torch.Generator]:
-    """Returns the generators that belong to a loader and its samplers."""
-    found = (getattr(owner, "generator", None) for owner in (loader, *samplers_of(loader)))
+    """Returns the generators that belong to a loader and its samplers, and to those that it wraps."""
+    owners = [owner for each in (loader, *wrapped_loaders(loader)) for owner in (each, *samplers_of(each))]
+    found = (getattr(owner, "generator", None) for owner in owners)
     return [generator for generator in found if isinstance(generator, torch.Generator)]
 
 
@@ -129,9 +179,10 @@ class RandomStart:
         """Gives a loader the ``states`` that a checkpoint has provided, if any."""
         if not self.states:
             return
-        if not is_first_pass and getattr(loader, "persistent_workers", False):
-            with rng.preserved():  # only the first iter() of such a loader draws a seed for the workers
-                iter(loader)
+        for each in wrapped_loaders(loader) or [loader]:
+            if not is_first_pass and getattr(each, "persistent_workers", False):
+                with rng.preserved():  # only the first iter() of such a loader draws a seed for the workers
+                    iter(each)
         set_generator_states(loader, self.states["own"])
         if not self.has_begun:
             self.states = {}

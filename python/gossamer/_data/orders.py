@@ -80,9 +80,13 @@ class SampleOrder:
     def count_items(self, processes: int, padded: bool) -> int:
         size = len(self.sampler.dataset)
         per_process = size // processes if self.sampler.drop_last else math.ceil(size / processes)
+        # A script may have changed the sampler's length. Only one with drop_last can leave samples out.
+        if processes == self.sampler.num_replicas:
+            own = self.sampler.num_samples
+            per_process = own if self.sampler.drop_last else max(own, per_process)
         if self.drop_last:
             per_process -= per_process % self.batch_size
-        if padded:
+        if padded or per_process * processes >= size + processes:  # more than padding
             return per_process * processes
         return min(per_process * processes, size)
 
@@ -165,6 +169,10 @@ class BatchOrder:
         index: The place of this order's seed among them.
         keeps_length: Whether all epochs must be as long as the first, as for a position that follows from the
             job's step.
+
+    Attributes:
+        reseeded_epoch: The epoch that a migrated checkpoint has begun with a generator whose seed is the sum
+            of the job's and the epoch.
     """
 
     batch_size = 1
@@ -177,6 +185,7 @@ class BatchOrder:
         self._kept_length = len(samplers[0]) if keeps_length else None
         self._dataset = loader.dataset
         self._epoch = 0
+        self.reseeded_epoch: int | None = None
         self._latest_start: tuple[int, int, torch.Tensor] | None = None  # a seed, an epoch and its state
         # A loader draws the seed of its workers before each pass.
         generator = getattr(samplers[-1], "generator", None)
@@ -250,6 +259,9 @@ class BatchOrder:
         """Gives the sampler a generator that has drawn all earlier epochs, as it has under DDP."""
         device = torch.get_default_device() if sampler.generator is None else sampler.generator.device
         generator = sampler.generator = torch.Generator(device).manual_seed(seed)
+        if self._epoch == self.reseeded_epoch:
+            generator.manual_seed(seed + self._epoch)
+            return
         first = 0
         if self._latest_start and self._latest_start[0] == seed and self._latest_start[1] <= self._epoch:
             _, first, state = self._latest_start

@@ -28,6 +28,8 @@ from .loaders import (
     generator_states,
     generators_of,
     is_stateful,
+    keeps_iterator,
+    repeat_previous_pass,
     samplers_of,
     set_epoch,
     set_generator_states,
@@ -71,6 +73,9 @@ class OwnPaceLoader:
         self.left_at: dict[str, Any] = {}
         self.loader: Any = None
         self._has_set_epoch = False
+        self._unwraps = True  # whether the current pass's set_epoch() reaches the loaders inside a wrapper
+        self._follows_pass = False  # whether the loader has served the previous pass
+        self._lacks_pass = False  # it has, but in the process that saved the state
         # The open pass. It outlasts a rejoin, which replaces the rest of the state.
         self._batches: Iterator[Any] | None = None
         self._random_of_batches: dict[str, Any] = {}
@@ -90,6 +95,7 @@ class OwnPaceLoader:
     def use(self, loader: Any) -> None:
         """Chooses the loader. Any state that has been loaded applies to it."""
         self.loader, self._served, self._batches, self._has_set_epoch = loader, None, None, False
+        self._follows_pass = self._lacks_pass
 
     # The state
 
@@ -99,6 +105,8 @@ class OwnPaceLoader:
             "random": self.random.state_dict(self.loader),
             "digests": list(self._digests.items()),
             "loader": self._saved or self._loader_state(),
+            "unwraps": self._unwraps,
+            "follows_pass": self._follows_pass,
         }
 
     def load_state_dict(self, state: Mapping[str, Any], *, own: bool) -> None:
@@ -114,6 +122,8 @@ class OwnPaceLoader:
         if own:
             self.random.states, self._saved = state["random"], state["loader"]
             self._digests = {count: (pair[0], pair[1]) for count, pair in state["digests"]}
+            self._unwraps = state["unwraps"]
+            self._follows_pass = self._lacks_pass = state["follows_pass"]
 
     def position(self, index: int) -> dict[str, Any]:
         """Returns the state of a stateful loader that is at this batch, and nothing for any other."""
@@ -139,7 +149,8 @@ class OwnPaceLoader:
 
     def restore_generators(self) -> None:
         """Gives the loader the random state of a checkpoint, if one has been loaded."""
-        self.random.restore(self.loader, is_first_pass=self.number == 0)
+        if self._batches is None:  # with balance, a pass stays open from one epoch to the next
+            self.random.restore(self.loader, is_first_pass=self.number == 0)
 
     def begin_pass(self, index: int) -> None:
         """Prepares the current pass, which will be read from this batch on."""
@@ -147,8 +158,10 @@ class OwnPaceLoader:
             # If the pass had begun, it was interrupted before its first step.
             self.loader.load_state_dict(self._saved["initial" if self.random.has_begun else "state"])
             self._saved, self._loaded_boundary = {}, True
-        set_epoch(self.loader, self.number)
-        self._has_set_epoch = True
+        if self._lacks_pass and self.number and not is_stateful(self.loader):
+            repeat_previous_pass(self.loader, self.number - 1)
+        set_epoch(self.loader, self.number, self._unwraps)
+        self._has_set_epoch, self._lacks_pass = True, False
 
     def move_to_pass(self, number: int) -> None:
         """Leaves the current pass."""
@@ -157,6 +170,7 @@ class OwnPaceLoader:
         if self.random.has_begun:
             self._saved = {}
         self.number, self.random.states, self._digests = number, {}, {}
+        self._unwraps, self._follows_pass = True, True
         self._batches, self._shared, self._has_set_epoch = None, None, False
 
     def restart_at_pass(self, number: int) -> None:
@@ -371,9 +385,7 @@ class OwnPaceLoader:
 
     def _skip_batches(self, count: int) -> tuple[Iterator[Any], int, _Digest | None]:
         """Loads and drops up to ``count`` batches. Returns the others, that number and their checksum."""
-        digest: _Digest | None = (0, 0)
-        if samplers_of(self.loader):  # the contents may include random transforms
-            digest = None
+        digest = (0, 0)
         if self._loaded_boundary:
             batches = _next_epoch(self.loader)
         else:
@@ -381,9 +393,10 @@ class OwnPaceLoader:
         skipped = 0
         for batch in itertools.islice(batches, count):
             skipped += 1
-            if digest is not None:
-                digest = _digest(batch, digest)
-        return batches, skipped, digest
+            digest = _digest(batch, digest)
+        # The contents may include random transforms, so they count only if no sampler determines the order.
+        has_known_order = samplers_of(self.loader) and not keeps_iterator(self.loader)
+        return batches, skipped, None if has_known_order else digest
 
 
 def cycle_from(loader: Any, position: int, stride: int) -> Iterator[tuple[int, Any]]:

@@ -6,10 +6,11 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from .._runtime.errors import ConfigError
 from .dealt import Dealer, DealtLoader, StepSampler
 from .epoch_position import EpochPosition
-from .loaders import can_skip_indices, exact_length, shares_dataset, with_batch_sampler
-from .orders import SampleOrder, sample_order_of
+from .loaders import can_skip_indices, exact_length, samplers_of, shares_dataset, with_batch_sampler
+from .orders import BatchOrder, SampleOrder, sample_order_of
 from .own_pace import OwnPaceLoader, reshuffles
 from .shares import Shares
 
@@ -79,6 +80,10 @@ class EpochReader(abc.ABC):
     @abc.abstractmethod
     def begin(self, step: int) -> None:
         """Prepares the position's epoch, which will be read from this step on."""
+
+    def measure(self) -> None:
+        """Sets ``length``. The script may still adjust its sampler before the epoch's first batch."""
+        self._position.length = self.length = self.steps_of_epoch()
 
     def count_until(self, step: int) -> None:  # noqa: B027
         """Counts the data of the epoch's steps before this one, including those that this peer has missed."""
@@ -161,7 +166,20 @@ class DealtReader(EpochReader):
         self._dealt.restore_generators(self._position.epoch)
 
     def begin(self, step: int) -> None:
+        if isinstance(self._dealer.order, BatchOrder):
+            self._dealer.order.reseeded_epoch = self._position.reseeded_epoch
         self._dealt.begin(self._position.epoch)
+
+    def measure(self) -> None:
+        order = self._dealer.order
+        if self._dealer.place is not None and isinstance(order, SampleOrder):
+            if samplers_of(self._dealt.source)[1:] != [order.sampler]:
+                raise ConfigError(
+                    "the script has replaced the DistributedSampler of the loader that epochs() is reading; "
+                    "end this loop, and call epochs() again with a new DataLoader"
+                )
+            self._dealer.set_place((order.sampler.rank, order.sampler.num_replicas))
+        super().measure()
 
     def count_until(self, step: int) -> None:
         self._position.counted = self._dealer.advance(self._position.counted, step)

@@ -3,6 +3,8 @@
 import warnings
 from collections.abc import Callable
 
+import torch.distributed as dist
+
 from .._comm.communicator import Communicator
 from .._runtime.peer import logger
 
@@ -13,6 +15,7 @@ class Shares:
     Attributes:
         balanced: Whether the setting ``balance`` divides the steps among several peers.
         asynchronous: Whether each peer counts its own steps.
+        accepts_changed_job: The setting ``checkpoint.accept_changed_job``.
         peer: The index of this process's peer.
         rank: That of this process.
         ranks_by_peer: The processes of each peer, including the spare ones.
@@ -30,6 +33,7 @@ class Shares:
         self._comm, self._worker, self._progress = comm, comm.peer.worker, comm.progress
         self.balanced = self._worker.balanced() and comm.group.size > 1
         self.asynchronous = comm.run.asynchronous
+        self.accepts_changed_job = comm.run.accepts_changed_job
         self.peer, self.rank, self.ranks_by_peer = comm.group.rank, comm.rank, comm.ranks_by_node
         self.processes = comm.regular_size
         self.follow_members = self._worker.shares_follow_members()
@@ -48,6 +52,10 @@ class Shares:
     @property
     def in_dry_run(self) -> bool:
         return self._progress.in_dry_run
+
+    def machine_processes(self) -> int | None:
+        """Returns the world size of torch.distributed if the script may mistake it for that of the job."""
+        return dist.get_world_size() if self._comm.mistakes_node_for_job else None
 
     def is_announced(self, step: int) -> bool:
         """Returns whether the counts of this step are final."""

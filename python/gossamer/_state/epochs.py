@@ -12,10 +12,12 @@ from .._data.loaders import data_shape, exact_length, samplers_of
 from .._data.orders import sample_order_of
 from .._data.own_pace import OwnPaceLoader
 from .._data.readers import EpochReader, OwnPaceReader, choose_reader
+from .._data.shard_checks import check_even_shards, check_sampler_spans_job
 from .._data.shares import Shares
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
+from .epochs_migration import migrate
 
 
 class EpochBatches:
@@ -63,7 +65,7 @@ class Epochs:
         shares: Shares,
         elastic: bool,
         registered: Collection[Any],
-        all_gather: Callable[[int], Mapping[int, int]],
+        all_gather: Callable[[Any], Mapping[int, Any]],
     ) -> None:
         self._shares, self._registered, self._all_gather = shares, registered, all_gather
         self._elastic = elastic
@@ -126,6 +128,8 @@ class Epochs:
             "offset": counted.origin[1],  # the items before `first_step`, if the epoch was divided again
             "seeds": list(shares.seeds),
         }
+        if at.reseeded_epoch == at.epoch:
+            state["reseeded_epoch"] = at.epoch
         if shares.balanced:
             # A job without balance continues in the epoch's plain order.
             state.update(offset=max(counted.used - counted.repeated, 0), digests=[], loader={})
@@ -139,7 +143,8 @@ class Epochs:
         Raises:
             MalformedError: The position does not consist of integers. Another member may have sent it.
         """
-        at, seeds = self._at, state.get("seeds", [])
+        state = migrate(state, self._shares.asynchronous)
+        at, seeds = self._at, state["seeds"]
         check_counts(state["epoch"], state["offset"], *seeds)
         check_counts(state["length"], state["short_length"], state["regular_steps"])
         if state["first_step"] is not None:  # an epoch that was divided again may begin before step 0
@@ -147,6 +152,7 @@ class Epochs:
         at.epoch, at.first_step, at.length = state["epoch"], state["first_step"], state["length"]
         at.division, at.read = state["division"], {}
         at.short_length, at.regular_steps = state["short_length"], state["regular_steps"]
+        at.reseeded_epoch = state.get("reseeded_epoch")
         self._shares.seeds[: len(seeds)] = seeds
         at.counted = Position.first(at.epoch, at.first_step or 0, state["offset"])
         has_same_processes = state["process"][1] == self._shares.processes
@@ -172,7 +178,13 @@ class Epochs:
     # The loop
 
     def run(
-        self, loop: ExplicitLoop, loader: Iterable[Any], total: int, group: int | None, repeat: bool
+        self,
+        loop: ExplicitLoop,
+        loader: Iterable[Any],
+        total: int,
+        group: int | None,
+        repeat: bool,
+        allow_uneven: bool = False,
     ) -> Iterator[tuple[int, EpochBatches]]:
         """Implements ``Gossip.epochs()``."""
         at = self._at
@@ -183,7 +195,11 @@ class Epochs:
             )
         check_total("epochs", total, min(self._completed, at.epoch))
         self._check_owner(loader)
+        check_sampler_spans_job(loader, self._shares)
         self._start(loop, loader, group or 1)
+        is_lockstep = not (loop.asynchronous or self._elastic or self._shares.balanced)
+        if is_lockstep and loop.step == 0 and total > 0 and not allow_uneven:
+            check_even_shards(self._all_gather([self._reader.whole_steps(), total]))
         while True:
             self._open = self.ending = None
             loop.between_steps()
@@ -288,11 +304,11 @@ class Epochs:
     def _begin(self, loop: ExplicitLoop, group: int | None, repeat: bool) -> EpochBatches:
         at, reader, epoch = self._at, self._reader, self._at.epoch
         reader.begin(loop.step)
-        self._divide(loop.step, repeat)
+        self._divide(loop.step, repeat, self._shares.accepts_changed_job)
         left_at, self.left_at = self.left_at, {}
         if left_at.get("division") == at.division:
             self._passes.left_at = left_at
-        at.length = reader.length = reader.steps_of_epoch()
+        reader.measure()
         if reader.shared_total() is None:
             loop.set_total(None)
         remaining = reader.remaining_steps(loop.step)
@@ -308,6 +324,8 @@ class Epochs:
 
     def _iterate(self, loop: ExplicitLoop, epoch: int, group: int | None, repeat: bool) -> Iterator[Any]:
         reader = self._reader
+        if self._open == self._at.epoch == epoch:
+            reader.measure()
         while self._open == self._at.epoch == epoch:
             if (total := reader.shared_total()) is not None:
                 loop.set_total(total)
@@ -354,20 +372,24 @@ class Epochs:
             division["balanced"] = True
         return division
 
-    def _divide(self, step: int, repeat: bool) -> None:
+    def _divide(self, step: int, repeat: bool, accepts_change: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
         at, random = self._at, self._passes.random
         old, done = at.division, at.steps_done(step)
         at.division = new = self._describe_division()
         self._check_later_machine(new["steps"])
-        if not old or old == new or not (done or at.counted.used):
+        if not old or not (done or at.counted.used):
+            return
+        if {**new, "balanced": None, **old} == {"balanced": None, **new}:  # a migrated one may lack the order
             return
         has_same_processes = old["processes"] == new["processes"]
+        has_same_steps = all(old.get(key) == new.get(key) for key in ("processes", "balanced"))
+        has_other_data = has_same_steps and old.get("batches", new["batches"]) == new["batches"]
         both_balanced = old.get("balanced") and new.get("balanced")
         if both_balanced and has_same_processes and old["order"] == new["order"]:
             # The position holds, but the history no longer leads to it.
             at.counted = at.counted.moved_to(at.counted.step)
-        elif new["order"] and new["order"] == old["order"]:
+        elif new["order"] and new["order"] == old.get("order"):
             # All processes read one sequence of samples, so the new ones can divide the rest of it.
             used = at.counted.used - at.counted.repeated
             if not old.get("balanced"):
@@ -380,8 +402,14 @@ class Epochs:
             is_common = at.epoch == 0 and old["batches"] == new["batches"]
             if not is_common and old["steps"] and new["steps"]:
                 at.start_at(step - round(done * new["steps"] / old["steps"]))
-        elif repeat:
+        elif repeat or (has_other_data and accepts_change):
             self._repeat(step)
+        elif has_other_data or (new["order"] and old.get("order")):
+            raise ConfigError(
+                f"epoch {at.epoch} was interrupted, and the data now has another length or order, so its "
+                "remaining samples cannot be found; resume with the same data and the same seed in the "
+                "sampler, or pass repeat_epoch=True to epochs()"
+            )
         else:
             raise ConfigError(
                 f"epoch {at.epoch} was interrupted with {old['processes']} processes and "

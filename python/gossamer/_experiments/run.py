@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, ClassVar
 
 from .._core import ErrorCode
 from .._runtime.errors import ConfigError, Error
@@ -41,7 +41,10 @@ class Run:
         name: That of the function.
         seed: Seeds the peers' generators.
         settings: The config keys that override those of the function.
+        graph_seed: In a run of a sweep, the seed for a random graph that has none.
     """
+
+    graph_seed: ClassVar[int | None] = None
 
     def __init__(
         self,
@@ -70,6 +73,7 @@ class Run:
         self.config = config
         self.force = force
         self.out = out
+        self._graph_seed = Run.graph_seed  # a new interpreter would not inherit it
         self._labels = _label_run({**conditions, "config": config}, self.params, self.settings)
         self.seed = _DEFAULT_SEED
         if seed is not None:
@@ -89,7 +93,11 @@ class Run:
             config, settings = self.config, {"topology": None, "compression": "auto"}
         replaced = tuple(f"{key}." for key in overrides)
         kept = {key: value for key, value in settings.items() if not f"{key}.".startswith(replaced)}
-        return config, kept | overrides
+        if self._graph_seed is None:
+            return config, kept | overrides
+        from .graph_seed import with_seed  # imports NumPy
+
+        return config, with_seed(config, kept | overrides, self.peers, self._graph_seed)
 
     def hidden_variables(self) -> list[str]:
         """Returns the environment variables of the caller's launcher, and those that override a setting."""

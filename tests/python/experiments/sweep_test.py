@@ -75,7 +75,7 @@ def configs(**keys):
     """Returns the config of each cell, with dotted keys."""
     sweep = Sweep(**{"base": "base.yaml", "seeds": 1} | keys)
     assert not sweep.errors
-    texts = [sweep.workload._config(cell).to_yaml() for cell in sweep.cells]
+    texts = [cell.workload._config(cell).to_yaml() for cell in sweep.cells]
     return [
         dict(gossamer._experiments.results._flatten(gossamer._core.parse_yaml(text, ""))) for text in texts
     ]
@@ -101,7 +101,7 @@ def descend(seed, rate=0.1, steps=8):
 def test_expands_combinations_and_seeds():
     cells = configs(seeds=2, grid={"peers": [4, 8], "learning_rate": numpy.array([0.1, 0.2, 0.4])})
     found = [(cell["topology.peers"], cell["trainer.optimizer.learning_rate"]) for cell in cells]
-    assert found == [(peers, rate) for peers in "48" for rate in ("0.1", "0.2", "0.4") for _ in range(2)]
+    assert found == [(peers, rate) for peers in (4, 8) for rate in (0.1, 0.2, 0.4) for _ in range(2)]
 
 
 def test_topology_axis_accepts_every_form_and_keeps_the_peer_count():
@@ -115,8 +115,8 @@ def test_topology_axis_accepts_every_form_and_keeps_the_peer_count():
         "path",
         "star",
     ]
-    assert {cell["topology.peers"] for cell in cells} == {"9"}
-    assert configs(grid={"topology": ["complete"]})[0]["topology.peers"] == "4"
+    assert {cell["topology.peers"] for cell in cells} == {9}
+    assert configs(grid={"topology": ["complete"]})[0]["topology.peers"] == 4
 
 
 def test_topology_axis_labels_matrices():
@@ -606,7 +606,7 @@ def test_does_not_trust_a_module_that_changed_after_python_started():
     Path("edited.py").write_text(
         "from sweep_test import descend\ndef train(rate):\n    return descend(1, rate)\n"
     )
-    keys = {"function": command._import_function("edited.py:train"), "depends": [], "out": "out"}
+    keys = {"function": "edited.py:train", "depends": [], "out": "out"}
     for _ in range(2):
         gossamer.sweep(peers=2, seeds=1, rate=0.1, **keys)
     assert len(list(Path("out/trials").iterdir())) == 2

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import html
-import importlib.util
 import inspect
 import os
 import re
-import shutil
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
@@ -15,16 +13,15 @@ from typing import Any
 
 import pandas
 
-from ..._core import ErrorCode, exit_code
+from ..._core import ErrorCode, exit_code, read_yaml
 from ..._runtime.errors import ConfigError, Error
-from ..._runtime.validate import check_names, typed
+from ..._runtime.validate import check_names
 from .. import plot
 from ..columns import PROGRESS
 from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
-from ..task import Task
 from .driver import Sweep, log
-from .grid import Variant, read_yaml
+from .outputs import OutputFiles
 
 _FIGURES: dict[str, Callable[..., Any]] = {"lines": plot.lines, "dots": plot.dots, "scatter": plot.scatter}
 _PAGE = """<!doctype html>
@@ -61,8 +58,6 @@ def run_file(
         if base:
             keys["base"] = os.path.abspath(base)
         os.chdir(Path(file).parent)
-        if "function" in keys:
-            keys["function"] = _import_function(keys["function"])
 
         report_keys = [key for key in ("compare", "until", "figures", "tables") if key in keys]
         report = _Report({key: keys.pop(key) for key in report_keys})
@@ -109,38 +104,22 @@ def _run_and_report(sweep: Sweep, report: _Report, directory: Path, title: str) 
     rows = sweep.run()
     sweep.save(rows)
     sweep.check_any_succeeded(rows)
-    overview = report.write(rows, directory, title, sweep.warnings())
+    overview = report.write(rows, sweep.files, title, sweep.warnings())
     return [overview, f"report: {directory}/report.html"]
 
 
 def _read_file(file: str) -> dict[str, Any]:
-    document = read_yaml(file)
-    if not isinstance(document, dict):
+    keys = read_yaml(file, text_keys=("command", "depends", "base", "function"))
+    if not isinstance(keys, dict) or not all(isinstance(key, str) for key in keys):
         raise ConfigError(f"{file} must be a mapping of keys such as `base` and `grid`")
-    keys = typed(document)
-    if "command" in keys:
-        keys["command"] = document["command"]  # its words stay as they are written
     if isinstance(keys.get("depends"), list):
-        keys["depends"] = [Path(path) for path in document["depends"]]
+        if not all(isinstance(path, str) for path in keys["depends"]):
+            raise ConfigError("depends must list the paths of files and directories")
+        keys["depends"] = list(map(Path, keys["depends"]))
         for path in keys["depends"]:
             if not (Path(file).parent / path).exists():
                 raise ConfigError(f"depends: {path} does not exist; paths are relative to the sweep file")
     return dict(keys)
-
-
-def _import_function(name: Any) -> Callable[..., Any] | Task:
-    file, _, function = str(name).rpartition(":")
-    spec = importlib.util.spec_from_file_location(Path(file).stem, os.path.abspath(file))
-    if not (spec and spec.loader and os.path.isfile(file)):
-        raise ConfigError(
-            f"function: `{name}` does not name a file and a function in it, as train.py:train does"
-        )
-    sys.path.insert(0, os.path.dirname(os.path.abspath(file)))
-    module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    known = [key for key, value in vars(module).items() if callable(value) or isinstance(value, Task)]
-    check_names([function], known, "function")
-    return getattr(module, function)
 
 
 def _parse_shard(text: str) -> tuple[int, int]:
@@ -159,11 +138,9 @@ class _Report:
         self._baseline, self._until = keys.get("compare"), keys.get("until")
         self._figures, self._tables = keys.get("figures"), keys.get("tables", [{}])
 
-    def check(self, axes: dict[str, list[Variant]]) -> None:
+    def check(self, axes: dict[str, list[Any]]) -> None:
         """Finds the mistakes that can be found before the sweep runs."""
-        labels = {}
-        for axis, variants in axes.items():
-            labels[axis] = [label(variant.label) for variant in variants]
+        labels = {axis: list(map(label, values)) for axis, values in axes.items()}
 
         def check_selection(selection: Any, origin: str) -> None:
             if not isinstance(selection, Mapping):
@@ -190,28 +167,27 @@ class _Report:
                 for key in {"line", "row", "panel", "rows", "columns"} & set(spec):
                     check_names(one_or_more(spec[key]), axes, f"{origin}.{key}")
 
-    def write(self, rows: pandas.DataFrame, out: Path, title: str, warnings: list[str]) -> str:
+    def write(self, rows: pandas.DataFrame, files: OutputFiles, title: str, warnings: list[str]) -> str:
         """Writes everything but the results themselves, and returns the summary."""
-        for name in "figures", "tables":
-            shutil.rmtree(out / name, ignore_errors=True)
-            (out / name).mkdir()
+        files.remove("figures/*")
+        files.remove("tables/*")
         overview = summary(rows, self._baseline, self._until)
-        overview.values.to_csv(out / "summary.csv", index=False)
+        overview.values.to_csv(files.add("summary.csv"), index=False)
         for number, spec in enumerate(self._tables, 1):
             table: Table = plot.table(rows, **spec)
-            stem = out / "tables" / _file_name(number, table.name)
-            Path(f"{stem}.txt").write_text(f"{table}\n")
-            Path(f"{stem}.tex").write_text(table.latex())
-            table.values.to_csv(f"{stem}.csv", index=False)
+            stem = f"tables/{_file_name(number, table.name)}"
+            files.add(f"{stem}.txt").write_text(f"{table}\n")
+            files.add(f"{stem}.tex").write_text(table.latex())
+            table.values.to_csv(files.add(f"{stem}.csv"), index=False)
         body = [overview._repr_html_(), *(f"<p>Warning: {html.escape(text)}</p>" for text in warnings)]
         try:
-            body += self._write_figures(rows, out / "figures")
+            body += self._write_figures(rows, files)
         except ImportError as error:
             log(f"warning: {error}, and repeat the command")
-        (out / "report.html").write_text(_PAGE.format(title=html.escape(title), body="\n".join(body)))
+        files.add("report.html").write_text(_PAGE.format(title=html.escape(title), body="\n".join(body)))
         return str(overview)
 
-    def _write_figures(self, rows: pandas.DataFrame, directory: Path) -> list[str]:
+    def _write_figures(self, rows: pandas.DataFrame, files: OutputFiles) -> list[str]:
         specs = self._figures
         if specs is None:
             runs = Runs(rows)
@@ -224,10 +200,10 @@ class _Report:
             options = dict(spec)
             draw = _FIGURES[options.pop("kind", "lines")]
             figure = draw(rows, **options)
-            stem = directory / _file_name(number, figure.get_label())
+            stem = f"figures/{_file_name(number, figure.get_label())}"
             for suffix in "pdf", "png", "svg":
-                figure.savefig(f"{stem}.{suffix}")
-            svg = Path(f"{stem}.svg").read_text()
+                figure.savefig(files.add(f"{stem}.{suffix}"))
+            svg = files.add(f"{stem}.svg").read_text()
             images.append(svg[svg.index("<svg") :])
         return images
 

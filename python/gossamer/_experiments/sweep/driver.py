@@ -7,7 +7,7 @@ import os
 import statistics
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from importlib import resources
+from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any
 
@@ -17,11 +17,14 @@ from ..._core import format_duration, parse_bytes, parse_seconds
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
-from ..columns import METRICS, PROGRESS, unique_name
+from ..columns import LOGGED, METRICS, NOTES, PROGRESS, unique_names
 from ..run import directory_or_temporary
 from ..task import Task
-from .grid import PARAMETER, Cell, Keys, as_list, expand, read_axis
-from .runner import Outcome, Runner, Trial, claim_directory
+from .code_axis import Choice, Code, find_code_axis
+from .grid import PARAMETER, Cell, as_list, expand, read_axis, read_named_variant
+from .outputs import OutputFiles, claim_directory
+from .remote import Remote
+from .runner import Backend, Forks, Outcome, Runner, Trial
 from .tuning import Tuning, describe
 from .workloads import (
     STREAMS,
@@ -33,6 +36,7 @@ from .workloads import (
     SimulatedTrainer,
     SweepOptions,
     Workload,
+    make_trials,
     read_network,
 )
 
@@ -48,6 +52,7 @@ def sweep(
     out: StrPath | None = None,
     depends: Sequence[Any] | None = None,
     jobs: int | None = None,
+    executor: Executor | None = None,
     force: bool = False,
     progress: bool = True,
     **settings: Any,
@@ -70,14 +75,17 @@ def sweep(
     Args:
         function: Trains one peer. If it returns a number or a dict of numbers, they join the final results.
             Or a ``Task``. None selects a built-in model, with the config file ``base``.
-        grid: For each axis, a list of values or a dict of named values.
+        grid: For each axis, a list of values or a dict of named values. The axis ``function`` compares
+            several functions or tasks, which take the place of the first argument.
         seeds: Repetitions of each combination, with the seeds 1, 2, and so on.
         tune: The candidate values of each key to tune, and the metric to ``"maximize"`` or ``"minimize"``.
         out: Directory for ``results.csv`` and the cached runs. By default, nothing is kept.
         depends: Everything that the function uses apart from its own source and arguments: functions,
-            classes, modules, ``pathlib.Path`` objects and values. Cached runs are reused only if this is
-            given.
-        jobs: Number of concurrent runs. By default, one per core.
+            classes, modules, the names of files and directories, and values. Cached runs are reused only if
+            this is given.
+        jobs: Number of concurrent runs. By default, one per core, or as many as the executor takes.
+        executor: Takes the runs in place of this machine, as ``client.get_executor()`` of Dask does. Its
+            workers need the same build of Gossamer, but no shared file system.
         force: Whether ``out`` may contain unrelated files.
         progress: Whether to write a line per run to standard error.
         **settings: Values that all runs share, and the other keys of a sweep file, such as ``budget``.
@@ -88,18 +96,19 @@ def sweep(
 
     Raises:
         ConfigError: A name or value is invalid.
-        Error: The function raised an exception, or no run succeeded.
+        Error: The function raised an exception, no run succeeded, or the executor lost a run.
     """
     if out is None and (depends is not None or force):
         raise ConfigError("`depends` and `force` apply to the cache; pass out=DIRECTORY, or remove them")
     plan = Sweep(function, grid=grid, seeds=seeds, tune=tune, depends=depends, **settings)
     with directory_or_temporary(out) as directory:
-        plan.start(Path(directory).absolute(), jobs, force, log if progress else lambda line: None)
+        plan.start(Path(directory).absolute(), jobs, force, log if progress else lambda line: None, executor)
         rows = plan.run()
         if out is not None:
             plan.save(rows)
         else:
-            plan.workload.warnings.clear()  # they concern the cache
+            for workload in plan.workloads:
+                workload.warnings.clear()  # they concern the cache
     for warning in plan.warnings():
         log(f"warning: {warning}")
     plan.check_any_succeeded(rows)
@@ -118,7 +127,7 @@ class Sweep:
 
     def __init__(
         self,
-        function: Callable[..., Any] | Task | None = None,
+        function: Code | str = None,
         *,
         grid: Mapping[str, Any] | None = None,
         seeds: int | Mapping[str, Any] = 3,
@@ -135,37 +144,46 @@ class Sweep:
             if not isinstance(value, Mapping | None):
                 raise ConfigError(f"{name} must be a mapping, got {value!r}")
         grid = grid or {}
-        numbers, vary = _read_seeds(seeds, function)
-        options = SweepOptions(os.fspath(base), _read_budget(budget or {}), vary, depends)
-        self.workload = _choose_workload(options, function, command, engine, points, grid)
-        keys = Keys(self.workload.parameters, self.workload.built_in)
-        fixed = keys.settings(settings, "sweep")
-        self.axes = {name: read_axis(keys, name, values) for name, values in grid.items()}
-        self.cells = expand(fixed, self.axes.values(), numbers)
-        self.errors = self._find_rejections(numbers[0])
+        code_axis, choices = find_code_axis(grid, function)
+        workloads: dict[int, Workload] = {}  # by the identity of their code
+        self.cells: list[Cell] = []
+        for choice in choices:
+            numbers, vary = _read_seeds(seeds, choice.code)
+            if id(choice.code) not in workloads:
+                options = SweepOptions(os.fspath(base), _read_budget(budget or {}), vary, depends)
+                workloads[id(choice.code)] = _choose_workload(
+                    options, choice.code, command, engine, points, grid
+                )
+            self.cells += _expand_choice(
+                workloads[id(choice.code)], grid, code_axis, choice, settings, numbers
+            )
+        self.workloads = list(workloads.values())
+        # The labels of each axis.
+        self.axes = {name: list(dict.fromkeys(cell.labels[name] for cell in self.cells)) for name in grid}
+        self.errors = self._find_rejections()
         if len(self.errors) == len(self.cells):
             raise ConfigError(f"every combination is rejected; {self.cells[0]}: {self.errors[self.cells[0]]}")
-        self.tuning = Tuning(tune or {}, keys, self._accepted(), self.workload)
-        self._early_warnings = self._replaced_settings(fixed) + self.tuning.warnings(ranked=False)
+        self.tuning = Tuning(tune or {}, self._accepted(), code_axis)
+        self._early_warnings = self._replaced_settings() + self.tuning.warnings(ranked=False)
         self._ranked = False
 
-    def _find_rejections(self, first_seed: int) -> dict[Cell, str]:
+    def _find_rejections(self) -> dict[Cell, str]:
         errors = {}
         error = ""
         for cell in self.cells:
-            if cell.seed == first_seed:  # the cells of the other seeds follow, and share the result
+            if cell.seed == self.cells[0].seed:  # the cells of the other seeds follow, and share the result
                 self._check(cell)
-                error = self.workload.rejection(cell)
+                error = cell.workload.rejection(cell)
             if error:
                 errors[cell] = error
         return errors
 
-    def _replaced_settings(self, fixed: Mapping[str, Any]) -> list[str]:
+    def _replaced_settings(self) -> list[str]:
         """Returns a warning for each axis or shared setting that another one replaces."""
         overrides = dict.fromkeys(text for cell in self.cells for text in cell.overrides())
         warnings = [f"{text}, so its results do not depend on that axis" for text in overrides]
-        for key in fixed:
-            if all(cell.replaces(key) for cell in self.cells):
+        for key in dict.fromkeys(key for cell in self.cells for key in cell.fixed):
+            if all(cell.replaces(key) for cell in self.cells if key in cell.fixed):
                 name = key.removeprefix(PARAMETER)
                 warnings.append(f"the shared setting {name} has no effect, because every run replaces it")
         return warnings
@@ -173,7 +191,7 @@ class Sweep:
     def _check(self, cell: Cell) -> None:
         settings = cell.settings()
         keys = [key for key in _LENGTH_KEYS if key in settings]
-        if keys and self.workload.options.budget != Budget():
+        if keys and cell.workload.options.budget != Budget():
             raise ConfigError(
                 f"budget conflicts with {keys[0]}, which also sets the length; remove one of them"
             )
@@ -189,8 +207,7 @@ class Sweep:
 
     def select_shard(self, index: int, count: int) -> None:
         """Keeps one of ``count`` parts. Cells that share a hyperparameter search stay together."""
-        has_user_code = not self.workload.built_in or self.workload.task is not None
-        if has_user_code and self.workload.options.depends is None:
+        if any(each.options.depends is None and (each.task or not each.built_in) for each in self.workloads):
             raise ConfigError(
                 "shards share their results through the cache; add `depends`, which may be empty"
             )
@@ -204,15 +221,24 @@ class Sweep:
         self.errors = {}
         self.tuning.restrict(self.cells)
 
-    def start(self, out: Path, jobs: int | None, force: bool, log: Callable[[str], None]) -> None:
+    def start(
+        self,
+        out: Path,
+        jobs: int | None,
+        force: bool,
+        log: Callable[[str], None],
+        executor: Executor | None = None,
+    ) -> None:
         """Opens the cache. Call this before the methods below."""
-        processes = max(map(self.workload.processes, self._accepted()), default=1)
-        if jobs is None:
-            jobs = max(1, len(os.sched_getaffinity(0)) // processes)
-        else:
-            jobs = check_count(jobs, "jobs")
-        self._out, self._log = out, log
-        self._runner = Runner(claim_directory(out, force), jobs, log)
+        if jobs is not None:
+            check_count(jobs, "jobs")
+        processes = max((cell.workload.processes(cell) for cell in self._accepted()), default=1)
+        backend: Backend = Forks(jobs or max(1, len(os.sched_getaffinity(0)) // processes))
+        if executor is not None:
+            backend = Remote(executor, jobs)
+        self._log = log
+        self._runner = Runner(claim_directory(out, force), backend, log)
+        self.files = OutputFiles(out)
 
     def plan(self, estimate: bool = False) -> str:
         """Describes the remaining work. Estimating its duration may take a few short runs."""
@@ -220,14 +246,14 @@ class Sweep:
         # Until tuning has finished, the first candidates stand in for the best.
         cells = [cell for cell, error in map(self.tuning.apply, self._accepted()) if not error]
         trials = self._trials(cells)
-        runs = self._runner.missing(trials)
+        runs, backend = self._runner.missing(trials), self._runner.backend
         text = f"{len(self.cells)} cells, {len(self.errors)} rejected; "
         if tuning:
             text += f"{len(tuning)} tuning trials and "
-        text += f"{len(runs)} runs to do, {self._runner.jobs} at a time"
-        if estimate and runs and self.workload.built_in:
+        text += f"{len(runs)} runs to do, {backend}"
+        if estimate and runs and isinstance(backend, Forks) and all(each.built_in for each in self.workloads):
             count = len(tuning) + len(runs)
-            seconds = self._seconds_per_run(cells) * count / min(count, self._runner.jobs)
+            seconds = self._seconds_per_run(cells) * count / min(count, backend.jobs)
             text += f", about {format_duration(seconds)}"
         return text
 
@@ -236,17 +262,15 @@ class Sweep:
         sample = cells[:: math.ceil(len(cells) / 4)]
         elapsed = []
         for divisor in 20, 10:  # two lengths separate out the cost of starting
-            trials = self.workload.trials(
-                [(cell, Shortening(divisor=divisor)) for cell in sample], self._runner
-            )
-            quiet = Runner(self._runner.directory, self._runner.jobs, lambda line: None)
+            trials = make_trials([(cell, Shortening(divisor=divisor)) for cell in sample], self._runner)
+            quiet = Runner(self._runner.directory, self._runner.backend, lambda line: None)
             quiet.run(trials)
             elapsed.append(statistics.mean(quiet[trial].elapsed_s for trial in trials))
         seconds_per_twentieth = max(elapsed[1] - elapsed[0], 0)
         return elapsed[0] + 19 * seconds_per_twentieth
 
     def _trials(self, cells: Sequence[Cell]) -> list[Trial]:
-        return self.workload.trials([(cell, None) for cell in cells], self._runner)
+        return make_trials([(cell, None) for cell in cells], self._runner)
 
     def run(self) -> pandas.DataFrame:
         """Tunes and runs all cells, and returns the results."""
@@ -266,9 +290,8 @@ class Sweep:
                 rows += self._rows_of(cell, self._runner[trial], f"trials/{trial.key}/run")
         table = pandas.DataFrame(rows)
         first = [*self.axes, "seed", *PROGRESS, *METRICS]
-        last = ["final", "tuned", "error", "directory"]
-        others = table.columns.drop([*first, *last], errors="ignore")
-        return table.reindex(columns=[*first, *others, *last])
+        others = table.columns.drop([*first, *NOTES], errors="ignore")
+        return table.reindex(columns=[*first, *others, *NOTES])
 
     def _tuned(self, cell: Cell) -> tuple[Cell, str]:
         """Returns the cell with its best values, and an error if it cannot run."""
@@ -287,38 +310,62 @@ class Sweep:
             "error": outcome.error or None,
             "directory": directory,
         }
-        taken = {*self.axes, "seed", "final", *notes}
+        columns = unique_names(
+            (name for row in measured for name in row), [*self.axes, "seed", *NOTES], LOGGED
+        )
         rows = []
         for row in measured:
-            values = {unique_name(name, taken, "_logged"): value for name, value in row.items()}
+            values = {columns[name]: value for name, value in row.items()}
             rows.append({**cell.labels, "seed": cell.seed, **values, "final": row is measured[-1], **notes})
         return rows
 
     def save(self, rows: pandas.DataFrame) -> None:
-        (self._out / "tuning.csv").unlink(missing_ok=True)
+        self.files.remove("tuning.csv")
         for name, table in ("results.csv", rows), ("tuning.csv", pandas.DataFrame(self.tuning.rows())):
             if len(table):
-                table.to_csv(self._out / f"{name}.tmp", index=False)
-                (self._out / f"{name}.tmp").replace(self._out / name)
+                temporary = self._runner.directory / f"{name}.tmp"
+                table.to_csv(temporary, index=False)
+                temporary.replace(self.files.add(name))
 
     def warnings(self) -> list[str]:
         late = []
         if self._ranked:
             late = self._runner.warnings() + self.tuning.warnings(ranked=True)
-        return list(
-            dict.fromkeys(
-                [*self._early_warnings, *self.workload.setting_warnings, *late, *self.workload.warnings]
-            )
-        )
+        of_settings = [text for workload in self.workloads for text in workload.setting_warnings]
+        of_cache = [text for workload in self.workloads for text in workload.warnings]
+        return list(dict.fromkeys([*self._early_warnings, *of_settings, *late, *of_cache]))
 
     def check_any_succeeded(self, rows: pandas.DataFrame) -> None:
         if rows.error.notna().all():
             raise Error(f"every run failed; {self.cells[0]}: {rows.error.iloc[0]}")
 
 
-def _read_seeds(
-    seeds: int | Mapping[str, Any], function: Callable[..., Any] | Task | None
-) -> tuple[range, list[str]]:
+def _expand_choice(
+    workload: Workload,
+    grid: Mapping[str, Any],
+    code_axis: str | None,
+    choice: Choice,
+    settings: Mapping[str, Any],
+    seeds: range,
+) -> list[Cell]:
+    """Returns the cells of one function or task. What the names mean depends on its parameters."""
+    keys = workload.keys
+    try:
+        fixed = keys.settings(settings, "sweep")
+        axes = [
+            [read_named_variant(keys, name, choice.label, choice.keys)]
+            if name == code_axis
+            else read_axis(keys, name, values)
+            for name, values in grid.items()
+        ]
+    except ConfigError as error:
+        if code_axis is None:
+            raise
+        raise ConfigError(f"{code_axis} {choice.label}: {error}") from None
+    return expand(workload, fixed, axes, seeds)
+
+
+def _read_seeds(seeds: int | Mapping[str, Any], function: Code) -> tuple[range, list[str]]:
     if not isinstance(seeds, Mapping):
         seeds = {"count": seeds}
     known = ["count", "first"]
@@ -348,7 +395,7 @@ def _read_budget(budget: Mapping[str, Any]) -> Budget:
 
 def _choose_workload(
     options: SweepOptions,
-    function: Callable[..., Any] | Task | None,
+    function: Code,
     command: Sequence[str],
     engine: str,
     points: int | None,
@@ -382,4 +429,4 @@ def _choose_workload(
         return Function(options, function, simulated=engine == "simulate")
     if engine != "run":
         raise ConfigError("a command cannot be simulated; add engine: run, or sweep a `function`")
-    return Processes(options, command, grid, str(resources.files("gossamer") / "bin" / "gossamer"))
+    return Processes(options, command, grid)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import glob
 import hashlib
 import inspect
 import io
@@ -11,15 +12,15 @@ import os
 import pickle
 import sys
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from types import CodeType, FunctionType, ModuleType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any
 
 from ..._core import __file__ as native_file
+from ..._core import read_yaml
 from ..._runtime.errors import ConfigError
 from ..._runtime.topology import Topology
-from .grid import read_yaml
 
 
 class UnknownCodeError(Exception):
@@ -31,7 +32,7 @@ def fingerprint(value: Any) -> str:
     buffer = io.BytesIO()
     try:
         _Pickler(buffer).dump(value)
-    except (pickle.PicklingError, TypeError, ValueError, AttributeError, RecursionError) as error:
+    except (pickle.PicklingError, TypeError, ValueError, AttributeError, RuntimeError, OSError) as error:
         raise UnknownCodeError(f"a parameter or dependency cannot be hashed ({error})") from None
     return hashlib.sha256(buffer.getvalue()).hexdigest()[:32]
 
@@ -49,11 +50,35 @@ def named_files(value: Any, directory: Path = Path(), seen: frozenset[Path] = fr
         return [file for item in value for file in named_files(item, directory, seen)]
     if not isinstance(value, str | os.PathLike) or not os.path.isfile(directory / value):
         return []
-    file = (directory / value).resolve()
-    if file.suffix in (".yaml", ".yml") and file not in seen:
+    file = directory / value
+    if file.suffix in (".yaml", ".yml") and file.resolve() not in seen:
         with contextlib.suppress(ConfigError):  # a script's own files may use other features of YAML
-            return [file, *named_files(read_yaml(file), file.parent, seen | {file})]
+            return [file, *named_files(read_yaml(str(file)), file.parent, seen | {file.resolve()})]
     return [file]
+
+
+def listed_paths(depends: Any) -> list[Path]:
+    """Returns the files and directories that ``depends`` names, by paths, strings or glob patterns."""
+    if isinstance(depends, Mapping):
+        depends = list(depends.values())
+    if isinstance(depends, set | frozenset):
+        depends = sorted(depends, key=str)
+    if isinstance(depends, list | tuple):
+        return [path for item in depends for path in listed_paths(item)]
+    if not isinstance(depends, str | os.PathLike) or "\0" in (name := os.fsdecode(depends)):
+        return []
+    name = os.path.expanduser(name)
+    matches = [name] if os.path.exists(name) else sorted(glob.glob(name, recursive=True))
+    return [path for match in matches for path in named_files(match) or [Path(match)]]
+
+
+def files_in(path: Path, parents: Sequence[Path] = ()) -> Iterator[Path]:
+    """Yields a file itself, or the files in and below a directory, also through symbolic links."""
+    if path.is_file() and path.suffix != ".pyc":
+        yield path
+    elif path.is_dir() and path.resolve() not in parents:
+        for child in sorted(path.iterdir()):
+            yield from files_in(child, [*parents, path.resolve()])
 
 
 class _Pickler(pickle.Pickler):
@@ -66,8 +91,8 @@ class _Pickler(pickle.Pickler):
         self._parameters: dict[Any, int] = {}  # numbered in order of appearance, which shows tied weights
 
     def persistent_id(self, value: Any) -> str | None:
-        if isinstance(value, Path):
-            return _hash_path(value)
+        if isinstance(value, os.PathLike) and not isinstance(value, type):
+            return _hash_path(Path(os.fsdecode(value)))
         if isinstance(value, Topology):
             config = value.to_config()
             return fingerprint([config, named_files(config)])
@@ -82,7 +107,7 @@ class _Pickler(pickle.Pickler):
             return f"{traits} {hashlib.sha256(data).hexdigest()}"
         if isinstance(value, CodeType):
             return fingerprint([value.co_code, value.co_names, value.co_consts])
-        if isinstance(value, FunctionType | type | ModuleType):
+        if isinstance(value, FunctionType | type | ModuleType) or _is_named_wrapper(value):
             if any(value is each for each in self._visiting):
                 return "recursive"
             buffer = io.BytesIO()
@@ -91,6 +116,13 @@ class _Pickler(pickle.Pickler):
             inner.dump(_describe_code(value))
             return hashlib.sha256(buffer.getvalue()).hexdigest()
         return None
+
+
+def _is_named_wrapper(value: Any) -> bool:
+    """Whether pickle stores only the name of a callable object, as of the result of ``functools.cache``."""
+    if not callable(value) or isinstance(value, BuiltinFunctionType) or not hasattr(value, "__wrapped__"):
+        return False
+    return isinstance(value.__reduce_ex__(4), str)
 
 
 def _describe_code(code: Any) -> list[Any]:
@@ -105,17 +137,19 @@ def _describe_code(code: Any) -> list[Any]:
             code.__kwdefaults__,
             [cell.cell_contents for cell in code.__closure__ or ()],
         ]
+    elif isinstance(code, type):
+        parts.append(code.__bases__)
+    elif not isinstance(code, ModuleType):
+        return [*parts, code.__wrapped__]
     if module is not None and module.__name__ != "__main__":
-        file = getattr(module, "__file__", None)
-        return [*parts, module.__name__, file and _loaded_source(file)]
+        return [*parts, module.__name__, _sources_of(module, with_submodules=module is code)]
     # The main script or notebook also holds the grid and the figures, which must not invalidate the cache.
     if isinstance(code, type):
         members = {}
         for key, member in vars(code).items():
             if isinstance(member, FunctionType) or not key.startswith(("__", "_abc_")):
-                getter = getattr(member, "fget", member)  # of a property
-                members[key] = getattr(member, "__func__", getter)  # of a static or class method
-        return [*parts, code.__bases__, members]
+                members[key] = _functions_of(member)
+        return [*parts, members]
     try:
         file = inspect.getfile(code)
         if os.path.isfile(file):
@@ -123,6 +157,25 @@ def _describe_code(code: Any) -> list[Any]:
         return [*parts, inspect.getsource(code)]
     except (OSError, TypeError):
         raise UnknownCodeError(f"the source of {name} is not available") from None
+
+
+def _functions_of(member: Any) -> Any:
+    """Returns the functions behind a descriptor in a class, or else the member itself."""
+    if isinstance(member, property):
+        return member.fget, member.fset
+    if isinstance(member, functools.cached_property):
+        return member.func
+    return getattr(member, "__func__", member)  # of a static or class method
+
+
+def _sources_of(module: ModuleType, with_submodules: bool) -> list[Path]:
+    files = [file] if (file := vars(module).get("__file__")) else []
+    if with_submodules:
+        for directory in vars(module).get("__path__", ()):
+            files += sorted(map(str, Path(directory).rglob("*.py")))
+        if not files and module.__name__ not in sys.builtin_module_names:
+            raise UnknownCodeError(f"the source of {module.__name__} is not available")
+    return list(map(_loaded_source, files))
 
 
 def _loaded_source(file: str) -> Path:
@@ -137,10 +190,11 @@ def _loaded_source(file: str) -> Path:
 
 def _hash_path(path: Path) -> str:
     if path.is_dir():
-        files = sorted(file for file in path.rglob("*") if file.is_file() and file.suffix != ".pyc")
-        return fingerprint([(str(file.relative_to(path)), file) for file in files])
+        return fingerprint([(str(file.relative_to(path)), file) for file in files_in(path)])
     if not path.exists():
         return f"missing {path}"
+    if not path.is_file():
+        raise UnknownCodeError(f"{path} is not a regular file")
     status = path.stat()
     return _hash_file(path.resolve(), (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
 

@@ -9,14 +9,17 @@ import numbers
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
-from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from ..._core import config_keys, parse_yaml, shorthand_key
+from ..._core import config_keys, read_yaml, shorthand_key
 from ..._runtime.errors import ConfigError
-from ..._runtime.topology import Topology, to_config, topology_label
-from ..._runtime.validate import check_names, suggest, to_plain, typed
+from ..._runtime.topology import Topology, size_of, to_config, topology_label
+from ..._runtime.validate import check_names, suggest, to_plain
+from .. import statistics
 from ..columns import COLUMNS
+
+if TYPE_CHECKING:
+    from .workloads import Workload
 
 # Maps config keys, "network", "faults" and PARAMETER + name to values.
 Settings = dict[str, Any]
@@ -27,14 +30,6 @@ SIMULATOR_KEYS = ("network", "faults")
 
 # A section that contains one of these keys is replaced as a whole.
 _SELECTORS = {"compression": {"codec"}, "topology": {"file", "family", "edges", "graph", "schedule"}}
-
-
-def read_yaml(path: str | os.PathLike[str]) -> Any:
-    """Reads a file with the parser of config files. All scalars are strings."""
-    try:
-        return parse_yaml(Path(path).read_text(), os.fspath(path))
-    except (OSError, UnicodeError) as error:
-        raise ConfigError(f"cannot read {path}: {error}") from None
 
 
 def as_list(values: Any, origin: str) -> list[Any]:
@@ -98,7 +93,9 @@ class Keys:
             return matches[0]
         return None
 
-    def require(self, name: str, origin: str, section: bool = False) -> str:
+    def require(self, name: Any, origin: str, section: bool = False) -> str:
+        if not isinstance(name, str):
+            raise ConfigError(f"{origin}: expected the name of a key, got {name!r}")
         if name == "seed":
             raise ConfigError(f"{origin}: a sweep sets the seed itself; use `seeds`")
         key = self.find(name, section)
@@ -140,11 +137,13 @@ class Keys:
                 value = {leaf: os.fspath(value)}
         if not isinstance(value, Mapping) or key == "topology.graph":
             return {key: value}
-        if _SELECTORS.get(key, set()) & set(value):  # it replaces the whole section
+        if _SELECTORS.get(key, set()) & set(value) or (key == "topology" and _lists_neighbours(value)):
             return {key: value}
         return self.settings(value, origin, f"{key}.")
 
-    def search_space(self, values: Mapping[str, Any], origin: str) -> dict[str, list[Any]]:
+    def search_space(self, values: Any, origin: str) -> dict[str, list[Any]]:
+        if not isinstance(values, Mapping):
+            raise ConfigError(f"{origin} must map keys to their candidates, got {values!r}")
         return {
             self.require(name, origin): as_list(items, f"{origin}.{name}") for name, items in values.items()
         }
@@ -168,6 +167,7 @@ class Variant:
 class Cell:
     """One run of a sweep."""
 
+    workload: Workload
     fixed: Settings
     variants: tuple[Variant, ...]  # one per axis
     seed: int
@@ -200,6 +200,20 @@ class Cell:
                         del merged[old]
                 merged[key] = value
         return merged
+
+    def check_peers(self) -> None:
+        """Raises ConfigError if ``peers`` contradicts the size of the graph."""
+        stated = [layer["topology.peers"] for _, layer in self.layers() if "topology.peers" in layer]
+        if not stated:
+            return
+        settings = self.settings()
+        size = size_of(settings.get("topology.file") or settings.get("topology"))
+        peers = len(stated[-1]) if isinstance(stated[-1], list) else stated[-1]
+        if size not in (None, peers):
+            raise ConfigError(
+                f"{self}: the topology has {size} nodes, but `peers` is {peers}; use a graph of that size, "
+                "or set `peers` only for the graphs that have no size"
+            )
 
     def replaces(self, key: str) -> bool:
         """Whether another setting takes the place of the shared setting ``key``."""
@@ -239,7 +253,14 @@ def _is_within(key: str, section: str) -> bool:
 
 def has_peers(topology: Any) -> bool:
     """Whether a topology section determines the number of peers."""
-    return isinstance(topology, Mapping) and ("peers" in topology or "file" in topology)
+    return isinstance(topology, Mapping) and (
+        "peers" in topology or "file" in topology or _lists_neighbours(topology)
+    )
+
+
+def _lists_neighbours(topology: Mapping[Any, Any]) -> bool:
+    """Whether a topology maps ranks to their neighbours, instead of keys to values."""
+    return any(isinstance(key, numbers.Integral) for key in topology)
 
 
 def substitute(text: str, values: Mapping[str, Any]) -> str:
@@ -247,27 +268,37 @@ def substitute(text: str, values: Mapping[str, Any]) -> str:
     return re.sub(r"\{([^{}]+)\}", lambda match: str(values.get(match[1], match[0])), text)
 
 
+def check_axis(name: Any, labels: list[Any]) -> None:
+    """Raises ConfigError unless the results can tell an axis and its values from all others."""
+    if not isinstance(name, str):
+        raise ConfigError(f"grid: expected the name of an axis, got {name!r}")
+    if name in COLUMNS:
+        raise ConfigError(f"grid.{name}: this name is a column of the results; rename the axis")
+    texts = list(map(statistics.label, labels))
+    for text in texts:
+        if texts.count(text) > 1:
+            raise ConfigError(
+                f"grid.{name}: `{text}` is listed twice; remove one, or name the values in a mapping"
+            )
+
+
 def read_axis(keys: Keys, name: str, values: Any) -> list[Variant]:
     origin = f"grid.{name}"
-    if name in COLUMNS:
-        raise ConfigError(f"{origin}: this name is a column of the results; rename the axis")
+    check_axis(name, [])
     key = keys.find(name)
-    if isinstance(values, Mapping) and {"key", "values"} <= set(values):
+    if isinstance(values, Mapping) and _names_its_key(keys, values):
         check_names(values, ("key", "values"), origin)
-        key, values = keys.require(values["key"], origin, section=True), values["values"]
+        key, values = keys.require(values["key"], origin, section=True), values.get("values")
     if isinstance(values, Mapping):
         named = as_list(values.items(), origin)
     else:
         key = key or keys.require(name, "grid")
         named = [(label_of(value, origin, key), value) for value in as_list(values, origin)]
+    check_axis(name, [label for label, _ in named])
     variants: list[Variant] = []
     for label, value in named:
-        if any(str(other.label) == str(label) for other in variants):
-            raise ConfigError(
-                f"{origin}: `{label}` is listed twice; remove one, or name the values in a mapping"
-            )
         if key is None:
-            variants.append(_read_named_variant(keys, name, label, value))
+            variants.append(read_named_variant(keys, name, label, value))
             continue
         try:
             variants.append(
@@ -280,7 +311,16 @@ def read_axis(keys: Keys, name: str, values: Any) -> list[Variant]:
     return variants
 
 
-def _read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Variant:
+def _names_its_key(keys: Keys, axis: Mapping[Any, Any]) -> bool:
+    """Whether an axis has the form ``{key, values}``, even if one of those two words is misspelt."""
+    if "key" in axis and "values" in axis:
+        return True
+    has_key = any(isinstance(value, str) and keys.find(value, section=True) for value in axis.values())
+    has_values = any(isinstance(value, Iterable) and not isinstance(value, str) for value in axis.values())
+    return ("key" in axis or "values" in axis) and has_key and has_values
+
+
+def read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Variant:
     origin = f"grid.{axis}.{label}"
     if isinstance(value, str | os.PathLike):
         value = {"base": value}
@@ -293,14 +333,21 @@ def _read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Varian
     settings: Settings = {}
     path = value.pop("base", None)
     if path:
+        document = read_yaml(os.fspath(path))
+        if not isinstance(document, dict):
+            raise ConfigError(f"{origin}: {path} must be a mapping of config keys")
         # The sweep's base replaces the file's, so that all variants train the same task.
-        config = {key: item for key, item in typed(read_yaml(path)).items() if key not in ("base", "name")}
+        config = {key: item for key, item in document.items() if key not in ("base", "name")}
         settings = keys.settings(config, os.fspath(path))
     search_space = keys.search_space(value.pop("tune", {}), f"{origin}.tune")
     return Variant(axis, label, settings | keys.settings(value, origin), True, search_space)
 
 
-def expand(fixed: Settings, axes: Iterable[list[Variant]], seeds: Iterable[int]) -> list[Cell]:
+def expand(
+    workload: Workload, fixed: Settings, axes: Iterable[list[Variant]], seeds: Iterable[int]
+) -> list[Cell]:
     """Returns all cells. The last axis varies fastest, apart from the seed."""
     combinations = itertools.product(*axes)
-    return [Cell(fixed, variants, seed) for variants, seed in itertools.product(combinations, seeds)]
+    return [
+        Cell(workload, fixed, variants, seed) for variants, seed in itertools.product(combinations, seeds)
+    ]

@@ -1,7 +1,8 @@
-"""Runs trials concurrently in forked processes, and caches each result in a directory."""
+"""Runs trials concurrently, and caches each result in a directory."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import json
@@ -14,12 +15,12 @@ import time
 import traceback
 import uuid
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Generator, Iterable, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 from ..._core import format_duration
-from ..._runtime.errors import ConfigError, Error
+from ..._runtime.errors import Error
 from ..._runtime.forks import forks_suffice, in_new_interpreter
 from ..._runtime.launch import die_with_parent
 
@@ -40,18 +41,86 @@ class Trial:
 
     label: str
     key: str  # trials with equal keys have equal results
-    run: Callable[[Path], Outcome]  # called in the child process, with the output directory of the run
+    # Called in the trial's own process, with the output directory of the run. It can be pickled, and names
+    # files only in its positional arguments.
+    run: functools.partial[Outcome]
+    inputs: Sequence[Path] = ()  # the files and directories that it reads
     before_fork: Callable[[], Any] = lambda: None
     reuse: bool = True  # whether the result of an earlier sweep can be trusted
     keep_failure: bool = False  # whether a failure would only repeat itself
     uses_torch: bool = False
 
 
-class Runner:
-    """Runs trials. Several runners, also on different hosts, may share a directory."""
+@dataclasses.dataclass
+class Ended:
+    """A trial whose process has ended, with the directory that it has written."""
 
-    def __init__(self, directory: Path, jobs: int, log: Callable[[str], None]) -> None:
-        self.directory, self.jobs, self._log = directory, jobs, log
+    trial: Trial
+    scratch: Path
+    exit_code: int
+
+
+def make_scratch(cache: Path) -> Path:
+    """Creates the directory for the files of a trial that is not in the cache yet."""
+    scratch = cache / f"unfinished-{uuid.uuid4().hex}"
+    scratch.mkdir()
+    return scratch
+
+
+class Backend(Protocol):
+    """Gives each trial a process. ``str()`` says where or how many."""
+
+    def run(self, trials: list[Trial], cache: Path) -> Generator[Ended, None, None]:
+        """Yields the trials as they end. Closing the generator abandons the others."""
+
+
+@dataclasses.dataclass
+class Forks:
+    """Runs ``jobs`` trials at a time on this machine."""
+
+    jobs: int
+
+    def __str__(self) -> str:
+        return f"{self.jobs} at a time"
+
+    def run(self, trials: list[Trial], cache: Path) -> Generator[Ended, None, None]:
+        pending = list(trials)
+        running: dict[Any, tuple[Trial, Path, Any]] = {}
+        try:
+            while pending or running:
+                while pending and len(running) < self.jobs:
+                    trial = pending.pop(0)
+                    scratch, process = self._start(trial, cache)
+                    running[process.sentinel] = trial, scratch, process
+                # A process that the trial has left behind may keep the sentinel open, hence the timeout.
+                multiprocessing.connection.wait(list(running), timeout=1)
+                ended = [sentinel for sentinel, (_, _, process) in running.items() if not process.is_alive()]
+                for sentinel in ended:
+                    trial, scratch, process = running.pop(sentinel)
+                    yield Ended(trial, scratch, process.exitcode)
+        finally:
+            for _, scratch, process in running.values():
+                process.kill()
+                process.join()
+                shutil.rmtree(scratch, ignore_errors=True)
+
+    def _start(self, trial: Trial, cache: Path) -> tuple[Path, Any]:
+        """Starts a trial. Returns the directory that it writes to, and its process."""
+        trial.before_fork()
+        scratch = make_scratch(cache)
+        child: Callable[[], None] = functools.partial(run_trial, trial.run, scratch)
+        if trial.uses_torch and not forks_suffice():
+            child = in_new_interpreter(child)
+        process = multiprocessing.get_context("fork").Process(target=child)
+        process.start()
+        return scratch, process
+
+
+class Runner:
+    """Runs the trials that are not in the cache. Several runners, also on different hosts, may share it."""
+
+    def __init__(self, directory: Path, backend: Backend, log: Callable[[str], None]) -> None:
+        self.directory, self.backend, self._log = directory, backend, log
         self._outcomes: dict[str, Outcome] = {}
 
     def __getitem__(self, trial: Trial) -> Outcome:
@@ -80,39 +149,11 @@ class Runner:
             Error: The user's code raised an exception that is not one of Gossamer's.
         """
         pending = self.missing(trials)
-        total, started = len(pending), time.monotonic()
-        running: dict[Any, tuple[Trial, Path, Any]] = {}
-        try:
-            while pending or running:
-                while pending and len(running) < self.jobs:
-                    trial = pending.pop(0)
-                    scratch, process = self._start(trial)
-                    running[process.sentinel] = trial, scratch, process
-                # A process that the trial has left behind may keep the sentinel open, hence the timeout.
-                multiprocessing.connection.wait(list(running), timeout=1)
-                ended = [sentinel for sentinel, (_, _, process) in running.items() if not process.is_alive()]
-                for sentinel in ended:
-                    trial, scratch, process = running.pop(sentinel)
-                    self._outcomes[trial.key] = self._collect(trial, scratch, process.exitcode)
-                    left = len(pending) + len(running)
-                    self._log_progress(trial, total - left, left, time.monotonic() - started)
-        finally:
-            for _, scratch, process in running.values():
-                process.kill()
-                process.join()
-                shutil.rmtree(scratch, ignore_errors=True)
-
-    def _start(self, trial: Trial) -> tuple[Path, Any]:
-        """Starts a trial. Returns the directory that it writes to, and its process."""
-        trial.before_fork()
-        scratch = self.directory / f"unfinished-{uuid.uuid4().hex}"
-        child: Callable[[], None] = functools.partial(_run_child, trial, scratch)
-        if trial.uses_torch and not forks_suffice():
-            child = in_new_interpreter(child)
-        scratch.mkdir()
-        process = multiprocessing.get_context("fork").Process(target=child)
-        process.start()
-        return scratch, process
+        started = time.monotonic()
+        with contextlib.closing(self.backend.run(pending, self.directory)) as running:
+            for done, ended in enumerate(running, 1):
+                self._outcomes[ended.trial.key] = self._collect(ended.trial, ended.scratch, ended.exit_code)
+                self._log_progress(ended.trial, done, len(pending) - done, time.monotonic() - started)
 
     def _log_progress(self, trial: Trial, done: int, left: int, elapsed_s: float) -> None:
         message = f"{done}/{done + left} {trial.label}"
@@ -147,7 +188,8 @@ def _load(directory: Path) -> Outcome | None:
         return None
 
 
-def _run_child(trial: Trial, scratch: Path) -> None:
+def run_trial(run: Callable[[Path], Outcome], scratch: Path) -> None:
+    """Runs in the trial's own process, and leaves the outcome in ``scratch``."""
     die_with_parent()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles it
     sys.stdout = sys.stderr = (scratch / "log").open("w", buffering=1)
@@ -157,7 +199,7 @@ def _run_child(trial: Trial, scratch: Path) -> None:
     issued: list[str] = []
     warnings.showwarning = lambda message, *_: issued.append(str(message))  # type: ignore[assignment]
     try:
-        outcome = trial.run(scratch / "run")
+        outcome = run(scratch / "run")
     except BaseException as error:
         traceback.print_exc()
         # Divergence or incompatible settings are a result. Anything else is a bug that would spoil all runs.
@@ -168,18 +210,3 @@ def _run_child(trial: Trial, scratch: Path) -> None:
         outcome = Outcome(error=str(cause))
     outcome.elapsed_s, outcome.warnings = time.monotonic() - started, list(dict.fromkeys(issued))
     (scratch / "outcome.json").write_text(json.dumps(dataclasses.asdict(outcome)))
-
-
-def claim_directory(out: Path, force: bool) -> Path:
-    """Creates the cache, which also marks ``out`` as the output directory of a sweep."""
-    try:
-        entries = os.listdir(out) if out.exists() else []
-        if entries and "trials" not in entries and not force:
-            raise ConfigError(
-                f"{out} contains other files; choose another directory, or pass --force (force=True in "
-                "Python)"
-            )
-        (out / "trials").mkdir(parents=True, exist_ok=True)
-    except OSError as error:
-        raise ConfigError(f"cannot create the output directory: {error}") from None
-    return out / "trials"

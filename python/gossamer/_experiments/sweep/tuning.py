@@ -12,9 +12,10 @@ from typing import Any
 
 from ..._runtime.errors import ConfigError
 from ..._runtime.validate import check_count, check_names
-from .grid import SIMULATOR_KEYS, Cell, Keys, Settings, label_of
+from ..columns import LOGGED, SETTING, unique_names
+from .grid import SIMULATOR_KEYS, Cell, Settings, label_of
 from .runner import Outcome, Runner, Trial
-from .workloads import Shortening, Workload
+from .workloads import Shortening, make_trials
 
 _OPTIONS = ("maximize", "minimize", "trials", "validation", "seeds", "seed", "steps", "halving", "per")
 
@@ -41,9 +42,9 @@ class _Group:
     size: int  # of the search space, without the rejected candidates
 
 
-def _make_group(cell: Cell, space: dict[str, list[Any]], workload: Workload) -> _Group:
+def _make_group(cell: Cell, space: dict[str, list[Any]]) -> _Group:
     def rejection(values: Settings) -> str:
-        return workload.rejection(dataclasses.replace(cell, tuned=values))
+        return cell.workload.rejection(dataclasses.replace(cell, tuned=values))
 
     def accepts_any(key: str, values: list[Any]) -> bool:
         rejections = [rejection({key: value}) for value in values]
@@ -66,20 +67,21 @@ def _own_search_space(cell: Cell) -> dict[str, list[Any]]:
 
 
 class Tuning:
-    """Chooses values for the accepted ``cells``. It does nothing if no key is tuned."""
+    """Chooses values for the accepted ``cells``. It does nothing if no key is tuned.
 
-    def __init__(
-        self, tune: Mapping[str, Any], keys: Keys, cells: Sequence[Cell], workload: Workload
-    ) -> None:
-        self._workload = workload
+    The values of the ``code_axis`` are always tuned separately, because each has its own parameters.
+    """
+
+    def __init__(self, tune: Mapping[str, Any], cells: Sequence[Cell], code_axis: str | None) -> None:
         options = {name: value for name, value in tune.items() if name in _OPTIONS}
         tuned = {name: value for name, value in tune.items() if name not in _OPTIONS}
-        space = keys.search_space(tuned, "tune")
         per = options.get("per", list(cells[0].labels))
-        self._per = [per] if isinstance(per, str) else per
+        self._per = [per] if isinstance(per, str) else list(per)
+        if code_axis and code_axis not in self._per:
+            self._per.append(code_axis)
         check_names(self._per, cells[0].labels, "tune.per")
         self._groups: dict[tuple[Any, ...], _Group] = {}
-        self._create_groups(cells, space)
+        self._create_groups(cells, tuned)
         if not self._groups:
             if tune:
                 raise ConfigError("tune: nothing is tuned; list the candidates of a key")
@@ -94,17 +96,18 @@ class Tuning:
             self._stages += 1
         self._sample_candidates()
 
-    def _create_groups(self, cells: Sequence[Cell], space: dict[str, list[Any]]) -> None:
+    def _create_groups(self, cells: Sequence[Cell], tuned: Mapping[str, Any]) -> None:
         """Creates the searches that have anything to tune. Raises ConfigError if a key is in none."""
-        unused = set(space)
+        unused: set[str] = set()
         for cell in cells:
             if self._group_key(cell) in self._groups:
                 continue
+            space = cell.workload.keys.search_space(tuned, "tune")
             fixed = cell.settings()
             own = _own_search_space(cell)
             shared = {key: values for key, values in space.items() if key not in fixed}
-            self._groups[self._group_key(cell)] = _make_group(cell, shared | own, self._workload)
-            unused |= set(own)
+            self._groups[self._group_key(cell)] = _make_group(cell, shared | own)
+            unused |= {*space, *own}
 
         self._groups = {key: group for key, group in self._groups.items() if group.space}
         for group in self._groups.values():
@@ -123,6 +126,8 @@ class Tuning:
             group.candidates = [accepted[index] for index in sorted(chosen)] + rejected
 
     def _read_options(self, options: dict[str, Any], reported_seeds: set[int]) -> None:
+        workloads = [group.cell.workload for group in self._groups.values()]
+        built_in = all(workload.built_in for workload in workloads)
         first = check_count(options.get("seed", 100), "tune.seed", minimum=0)
         self._seeds = range(first, first + check_count(options.get("seeds", 1), "tune.seeds"))
         if reported_seeds.intersection(self._seeds):
@@ -133,24 +138,25 @@ class Tuning:
         if "halving" in options:
             self._halving = check_count(options["halving"], "tune.halving", minimum=2)
         if self._steps or self._halving:
-            self._workload.check_shortening()
+            for workload in workloads:
+                workload.check_shortening()
         self._validation = options.get("validation", 0.2)
         if not (isinstance(self._validation, float) and 0 < self._validation < 1):
             raise ConfigError(f"tune.validation must be between 0 and 1, got {self._validation!r}")
         self._goals = [
             (options[name], sign) for name, sign in (("maximize", 1), ("minimize", -1)) if name in options
         ]
-        if len(self._goals) > 1 or not (self._goals or self._workload.built_in):
+        if len(self._goals) > 1 or not (self._goals or built_in):
             raise ConfigError(
                 "tune: set one of `maximize` and `minimize` to a metric that your code measures on "
                 "validation data"
             )
         self._goals = self._goals or [("local_accuracy", 1), ("test_loss", -1)]
-        if "validation" in options and not self._workload.built_in:
+        if "validation" in options and not any(workload.built_in for workload in workloads):
             raise ConfigError(
                 "tune.validation applies only to the built-in trainer; hold out data in your code"
             )
-        if "split" in self._workload.options.vary:
+        if any("split" in workload.options.vary for workload in workloads):
             raise ConfigError(
                 "tune: would validate on the test samples of other seeds; remove `split` from seeds.vary"
             )
@@ -184,7 +190,7 @@ class Tuning:
             count = max(1, self._trials // factor**stage)
             divisor = factor ** (self._stages - 1 - stage)
             candidates, runs = self._plan_stage(count, divisor)
-            trials = self._workload.trials(runs, runner)
+            trials = make_trials(runs, runner)
             if only_cached:
                 missing = runner.missing(trials)
                 if missing:
@@ -211,7 +217,7 @@ class Tuning:
             cells = []
             for candidate, seed in itertools.product(best, self._seeds):
                 cells.append(dataclasses.replace(group.cell, seed=seed, tuned=candidate.values))
-            period = max(map(self._workload.period, cells), default=1)
+            period = max(map(group.cell.workload.period, cells), default=1)
             shortening = Shortening(self._steps, divisor, period, self._validation)
             candidates += best
             runs += [(cell, shortening) for cell in cells]
@@ -228,8 +234,9 @@ class Tuning:
             for row in outcome.rows:
                 last.update({name: value for name, value in row.items() if not math.isnan(value)})
             for name, sign in self._goals:  # the first goal that was measured counts
-                if name in last:
-                    scores.append(sign * last[name])
+                column = name if name in last else name + LOGGED  # as for a script's `error`
+                if column in last:
+                    scores.append(sign * last[column])
                     break
             candidate.steps = last["step"]
         if len(scores) < len(outcomes):
@@ -250,7 +257,7 @@ class Tuning:
         own = _own_search_space(cell)
         tuned = {key: value for key, value in best.values.items() if key in own or key not in fixed}
         cell = dataclasses.replace(cell, tuned=tuned)
-        return cell, self._workload.rejection(cell)
+        return cell, cell.workload.rejection(cell)
 
     def warnings(self, ranked: bool) -> list[str]:
         """Returns the reasons why the search may be unfair.
@@ -282,9 +289,10 @@ class Tuning:
     def rows(self) -> list[dict[str, Any]]:
         """Returns one row per candidate."""
         rows = []
+        columns = unique_names(self._per, ("steps", "score", "chosen", "error"), SETTING)
         for group in self._groups.values():
             for candidate in group.candidates:
-                row = {axis: group.cell.labels[axis] for axis in self._per}
+                row = {columns[axis]: group.cell.labels[axis] for axis in self._per}
                 row |= {key: label_of(value, "tune") for key, value in candidate.values.items()}
                 row["steps"] = candidate.steps
                 row["score"] = math.nan if candidate.error else candidate.score

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import functools
 import inspect
@@ -15,33 +14,35 @@ import signal
 import subprocess
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
+from importlib import resources
 from pathlib import Path
 from typing import Any
 
 import numpy
 
-from ..._core import ErrorCode, Network, TrialConfig, config_keys, parse_yaml
+from ..._core import ErrorCode, Network, TrialConfig, config_keys, parse_yaml, recorded_name
 from ..._core import check_values as native_check_values
 from ..._runtime.errors import ConfigError, Error
 from ..._runtime.launch import die_with_parent, prepare_to_fork
 from ..._runtime.peer import WorkerHandle
+from ..._runtime.topology import Topology, size_of
 from ..._runtime.validate import dump_setting, load_network
+from ..columns import COLUMNS, LOGGED, QUALITY, RECORDED, unique_names
+from ..graph_seed import is_seeded, redrawn
 from ..launch import launch
 from ..results import Results, has_records, results
-from ..run import import_generators
+from ..run import Run, import_generators
 from ..simulate import simulate
 from ..task import Task
 from ..task_run import check_task_settings
-from .fingerprint import UnknownCodeError, fingerprint, named_files, runtime
+from .fingerprint import UnknownCodeError, fingerprint, listed_paths, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
 
-# The random streams of a run, and the config key of each one's seed.
-STREAMS = {
-    **{name: f"seeds.{name}" for name in ("split", "partition", "model", "batches", "exchange", "network")},
-    "graph": "topology.seed",
-}
+# The random streams of a run. All but the last have their seeds in the config section `seeds`.
+STREAMS = ("split", "partition", "model", "batches", "exchange", "network", "graph")
 
+_DATA_FILE_KEYS = ("file", "test_file", "images", "labels", "test_images", "test_labels")
 _PROBE_ROUNDS = 24  # a multiple of the periods of most schedules
 _VARIABLE_PROBE_STEPS = 1440
 
@@ -96,8 +97,13 @@ class Workload:
         self._runtime = runtime()
         self._unique = uuid.uuid4().hex
 
+    @functools.cached_property
+    def keys(self) -> Keys:
+        return Keys(self.parameters, self.built_in)
+
     def rejection(self, cell: Cell) -> str:
         """Returns why the settings are incompatible, or an empty string. Raises if a value is invalid."""
+        cell.check_peers()
         try:
             self._config(cell).check()
         except Error as error:
@@ -118,11 +124,12 @@ class Workload:
     def check_shortening(self) -> None:
         """Raises if trials cannot be shortened."""
 
-    def trials(self, cells: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
-        """Returns a trial for each accepted cell."""
-        return [self._trial(cell, shortening) for cell, shortening in cells]
+    def probe(self, cell: Cell) -> Trial | None:
+        """Returns a trial that measures the time and traffic of a step, if the budget needs them."""
+        return None
 
-    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+    def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
+        """Returns the trial of an accepted cell, given the outcome of its ``probe()``."""
         raise NotImplementedError
 
     def _config(self, cell: Cell) -> TrialConfig:
@@ -142,7 +149,10 @@ class Workload:
         if self.task is not None and config.unused_warning:
             self.setting_warnings[config.unused_warning] = None
         for stream in self.options.vary:
-            if not _sets(settings, STREAMS[stream]):
+            is_set = (
+                is_seeded(self.options.base, settings) if stream == "graph" else f"seeds.{stream}" in settings
+            )
+            if not is_set:
                 config.set_seed(stream, cell.seed)
         if self.built_in and self.options.budget != Budget():
             config.steps, config.seconds = self.options.budget.steps or config.steps, 0
@@ -161,10 +171,18 @@ class Workload:
         """The same for the task, whose data is hashed only once."""
         return self._code_key([], (self.task,))
 
+    @functools.cached_property
+    def _depends_key(self) -> str:
+        return fingerprint([self.options.depends or [], [(str(path), path) for path in self._depends_paths]])
+
+    @functools.cached_property
+    def _depends_paths(self) -> list[Path]:
+        return listed_paths(self.options.depends)
+
     def _code_key(self, names: list[str], parts: tuple[Any, ...]) -> tuple[str, bool]:
         """``names`` tell the keys of this sweep apart if ``parts`` cannot be hashed."""
         try:
-            key = fingerprint([self._runtime, self.options.depends or [], parts])
+            key = fingerprint([self._runtime, self._depends_key, parts])
             reason = "the sweep does not state what else the code `depends` on (an empty list for nothing)"
             if self.options.depends is not None:
                 return key, True
@@ -187,23 +205,14 @@ class SimulatedTrainer(Workload):
         self.task = task
         self._points = points
 
-    def trials(self, cells: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
-        probes = [self._probe(cell) for cell, _ in cells]
-        runner.run(probe for probe in probes if probe)
-        trials = []
-        for (cell, shortening), probe in zip(cells, probes):
-            outcome = runner[probe] if probe else None
-            trials.append(self._measured_trial(cell, shortening, outcome))
-        return trials
-
-    def _measured_trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
+    def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
         config, settings = self._config(cell), cell.settings()
         budget = self.options.budget
         if budget.seconds and config.supports_time_limit:  # each peer takes as many steps as it can
             config.steps, config.seconds = budget.steps, budget.seconds
             budget = dataclasses.replace(budget, seconds=0)
         if probe and probe.error:
-            return Trial(_label(cell), fingerprint(probe.error), lambda out: probe)
+            return Trial(_label(cell), fingerprint(probe.error), functools.partial(_repeat, probe))
         if probe:
             config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
         if not shortening:
@@ -213,8 +222,7 @@ class SimulatedTrainer(Workload):
             settings = {}  # the network cannot change the score, so one search serves all networks
         return self._simulation(_label(cell), config, settings, 1)
 
-    def _probe(self, cell: Cell) -> Trial | None:
-        """Returns a trial that measures the time and traffic of a step, if the budget needs them."""
+    def probe(self, cell: Cell) -> Trial | None:
         config, settings, budget = self._config(cell), cell.settings(), self.options.budget
         if not budget.bytes and (not budget.seconds or config.supports_time_limit):
             return None
@@ -241,21 +249,19 @@ class SimulatedTrainer(Workload):
         evaluate: bool = True,
         keep: bool = False,
     ) -> Trial:
-        network = read_network(settings)
-        inputs = [settings.get(key) for key in SIMULATOR_KEYS]
-        text, files = _describe(config)
-        key = fingerprint([self._runtime, text, files, inputs, named_files(inputs), points, evaluate, keep])
-        if self.task is not None:
-            task_key, reuse = self._task_key
-            work = functools.partial(_simulate_task, self.task, text, inputs, points, evaluate, keep)
-            key = fingerprint([key, task_key])
-            return Trial(label, key, work, _import_torch, reuse, keep_failure=True, uses_torch=True)
-        load = functools.partial(config.with_data, fingerprint(files))
-
-        def run(out: Path) -> Outcome:
-            return Outcome(*load().simulate(network, points, evaluate, _kept_directory(out, text, keep)))
-
-        return Trial(label, key, run, before_fork=load, keep_failure=True)
+        conditions = [settings.get(key) for key in SIMULATOR_KEYS]
+        text, data = _describe(config)
+        files = named_files([data, conditions])
+        key = fingerprint([self._runtime, text, conditions, files, points, evaluate, keep])
+        contents = fingerprint(named_files(data))
+        work = functools.partial(
+            _simulate, self.task, text, data, contents, conditions, points, evaluate, keep
+        )
+        if self.task is None:
+            return Trial(label, key, work, files, lambda: config.with_data(contents), keep_failure=True)
+        task_key, reuse = self._task_key
+        key, files = fingerprint([key, task_key]), files + self._depends_paths
+        return Trial(label, key, work, files, _import_torch, reuse, keep_failure=True, uses_torch=True)
 
 
 class LaunchedTask(Workload):
@@ -275,15 +281,15 @@ class LaunchedTask(Workload):
     def processes(self, cell: Cell) -> int:
         return self._config(cell).peers
 
-    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+    def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
         config = self._config(cell)
         if shortening:
             _shorten(config, shortening)
-        text, files = _describe(config)
+        text = config.to_yaml()
         task_key, reuse = self._task_key
-        key = fingerprint([task_key, "run", text, files])
+        key = fingerprint([task_key, "run", text])
         work = functools.partial(_launch_task, self.task, text, config.peers)
-        return Trial(_label(cell), key, work, _import_torch, reuse, uses_torch=True)
+        return Trial(_label(cell), key, work, self._depends_paths, _import_torch, reuse, uses_torch=True)
 
 
 class Processes(Workload):
@@ -291,12 +297,10 @@ class Processes(Workload):
 
     simulated = False
 
-    def __init__(
-        self, options: SweepOptions, command: Sequence[str], grid: Mapping[str, Any], executable: str
-    ) -> None:
+    def __init__(self, options: SweepOptions, command: Sequence[str], grid: Mapping[str, Any]) -> None:
         super().__init__(options)
         self.built_in = not command
-        self._command, self._executable = command, executable
+        self._command = command
         self._placeholders = {name for word in command for name in re.findall(r"\{([\w.-]+)\}", word)}
         self._placeholders.discard("seed")
         # A placeholder for a config key or for named variants only receives the label.
@@ -322,12 +326,14 @@ class Processes(Workload):
         if self._command and "steps" not in self.parameters:
             raise ConfigError("tune: `steps` and `halving` need the placeholder {steps} in the command")
 
-    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+    def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
         config = self._config(cell)
         if self.built_in:
             if shortening:
                 _shorten(config, shortening)
-            key = fingerprint([self._runtime, "run", _describe(config)])
+            text, data = _describe(config)
+            files = named_files(data)
+            key = fingerprint([self._runtime, "run", text, files])
             reuse = True
             words = []
         else:
@@ -340,26 +346,13 @@ class Processes(Workload):
                     f"command: nothing sets {{{min(unknown)}}} for {cell}; add it to `grid` or `tune`"
                 )
             words = [substitute(word, values) for word in self._command]
-            key, reuse = self._user_key(
-                cell, shortening, words, cell.seed, _describe(config), named_files(words)
-            )
-        return Trial(_label(cell), key, functools.partial(self._run, config, words), reuse=reuse)
-
-    def _run(self, config: TrialConfig, words: list[str], out: Path) -> Outcome:
-        file = _write_config(config.to_yaml(), out)
-        command = [self._executable, "run", str(file), "--out", str(out), "--quiet"]
-        if words:
-            command += ["--", *words]
-
-        def prepare() -> None:
-            die_with_parent(signal.SIGTERM)
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-
-        if subprocess.run(command, stdin=subprocess.DEVNULL, preexec_fn=prepare).returncode != 0:
-            lines = out.with_name("log").read_text(errors="replace").splitlines()
-            rows = _rows_of(results(out)) if has_records(out) else []
-            return Outcome(rows, error=lines[-1] if lines else "`gossamer run` failed")
-        return _read_run(out)
+            text, data = _describe(config)
+            key, reuse = self._user_key(cell, shortening, words, cell.seed, text, named_files(words))
+            # A program with an absolute path, such as the interpreter, belongs to its machine.
+            files = named_files(words[os.path.isabs(words[0]) :]) + self._depends_paths
+        return Trial(
+            _label(cell), key, functools.partial(_run_processes, text, data, words), files, reuse=reuse
+        )
 
 
 class Function(Workload):
@@ -380,6 +373,7 @@ class Function(Workload):
     def rejection(self, cell: Cell) -> str:
         # The function's own arguments to join() are not known yet, so the run itself checks the combination.
         check_values(cell)
+        cell.check_peers()
         if not self.simulated:
             _reject_simulated_conditions(cell)
         return ""
@@ -407,22 +401,17 @@ class Function(Workload):
         settings.setdefault("report.interval_steps", 1)  # a longer one would average logged values
 
         peers = settings.pop("topology.peers", None)
-        topology = settings.get("topology")
-        if has_peers(topology) and peers is None:
-            peers = _load_topology({"topology": topology}).peers
+        peers = peers or size_of(settings.get("topology"))
         if peers is None:
             raise ConfigError(f"the number of peers is not known for {cell}; set `peers`")
-
-        graph = {key: value for key, value in settings.items() if key.partition(".")[0] == "topology"}
-        if graph and not callable(topology) and not _sets(settings, "topology.seed"):
-            with contextlib.suppress(Error):  # only random graphs accept a seed
-                _load_topology(graph | {"topology.peers": peers} | {"topology.seed": cell.seed})
-                settings["topology.seed"] = cell.seed
         return peers, settings
 
     def _arguments_for(self, cell: Cell, shortening: Shortening | None, peers: int) -> dict[str, Any]:
         """Returns the function's keyword arguments. Raises ConfigError if it cannot be called with them."""
         arguments = _arguments(cell, self.options.budget, shortening, self._defaults.get("steps"))
+        for name, value in arguments.items():
+            if isinstance(value, Topology):  # the function may use it for more than join()
+                arguments[name] = redrawn(value, cell.seed)
         if "seed" in self._defaults:
             arguments["seed"] = cell.seed
         if "peers" in self._defaults:
@@ -433,71 +422,112 @@ class Function(Workload):
             raise ConfigError(f"cannot call the function for {cell}: {error}; set it in the sweep") from None
         return arguments
 
-    def _trial(self, cell: Cell, shortening: Shortening | None) -> Trial:
+    def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
         peers, settings = self._settings_for(cell)
         arguments = self._arguments_for(cell, shortening, peers)
 
         # Different objects can have the same source, such as two lambdas on one line, but not the same label.
         names = [str(each) for each in cell.variants if any(map(callable, each.settings.values()))]
         names += [str(id(value)) for value in cell.tuned.values() if callable(value)]
-        inputs = [cell.seed, peers, settings, arguments, _config_variables(), self.simulated]
-        key, reuse = self._user_key(cell, shortening, self._function, names, inputs, named_files(inputs))
-
-        function = functools.partial(self._function, **arguments)
-        function.__name__ = getattr(self._function, "__name__", "function")  # type: ignore[attr-defined]
+        inputs = [cell.seed, peers, settings, arguments, config_variables(), self.simulated]
+        files = named_files(inputs)
+        key, reuse = self._user_key(cell, shortening, self._function, names, inputs, files)
         start = simulate if self.simulated else launch
-
-        def run(out: Path) -> Outcome:
-            WorkerHandle.checkpoint_root = out.resolve()
-            try:
-                finished = start(function, peers, seed=cell.seed, out=out, progress=False, **settings)
-            except Error as error:
-                if error.results is None:
-                    raise
-                return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
-            return _read_run(out, _counted_values(finished))
-
-        return Trial(_label(cell), key, run, before_fork=_import_torch, reuse=reuse, uses_torch=True)
-
-
-def _kept_directory(out: Path, config: str, keep: bool) -> str:
-    """Returns the output directory of a simulation, or an empty string unless it is to ``keep`` its files."""
-    if not keep:
-        return ""
-    out.mkdir()
-    (out / "run.yaml").write_text(config)
-    return str(out)
+        work = functools.partial(_run_function, start, self._function, arguments, peers, cell.seed, settings)
+        return Trial(
+            _label(cell), key, work, files + self._depends_paths, _import_torch, reuse, uses_torch=True
+        )
 
 
 def _write_config(text: str, out: Path) -> Path:
     """Returns a file with the config of the trial that runs in this process."""
     file = out.with_name("config.yaml")
     file.write_text(text)
-    for name in _config_variables():  # the file contains their values, unless the grid overrides them
+    for name in config_variables():  # the file contains their values, unless the grid overrides them
         del os.environ[name]
     return file
 
 
-# On a host with GPUs, the next two functions run in a new interpreter, so their arguments can be pickled.
-def _simulate_task(
-    task: Task, text: str, conditions: list[Any], points: int, evaluate: bool, keep: bool, out: Path
+# The next functions are the values of Trial.run.
+
+
+def _repeat(outcome: Outcome, out: Path) -> Outcome:
+    return outcome
+
+
+def _simulate(
+    task: Task | None,
+    text: str,
+    data: Settings,
+    contents: str,
+    conditions: list[Any],
+    points: int,
+    evaluate: bool,
+    keep: bool,
+    out: Path,
 ) -> Outcome:
+    """Runs the built-in trainer. ``contents`` is a hash of the files in ``data``."""
+    config = TrialConfig.load(str(_write_config(text, out)), [("sweep", _to_sets(data))], False, True)
+    if keep:
+        out.mkdir()
+        (out / "run.yaml").write_text(text)
+    arguments = load_network(*conditions), points, evaluate, str(out) if keep else ""
+    if task is None:
+        return Outcome(*config.with_data(contents).simulate(*arguments))
     from ..task_model import open_task  # imports PyTorch
 
-    config = TrialConfig.load(str(_write_config(text, out)), [], False, True)
-    directory = _kept_directory(out, text, keep)
     with open_task(task) as model:
-        return Outcome(*config.simulate(load_network(*conditions), points, evaluate, directory, model))
+        return Outcome(*config.simulate(*arguments, model))
 
 
-def _launch_task(task: Task, text: str, peers: int, out: Path) -> Outcome:
+def _run_processes(text: str, data: Settings, words: list[str], out: Path) -> Outcome:
+    executable = str(resources.files("gossamer") / "bin" / "gossamer")
+    command = [executable, "run", str(_write_config(text, out)), "--out", str(out), "--quiet"]
+    for key, value in _to_sets(data):
+        command += ["--set", f"{key}={value}"]
+    if words:
+        command += ["--", *words]
+
+    def prepare() -> None:
+        die_with_parent(signal.SIGTERM)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+    if subprocess.run(command, stdin=subprocess.DEVNULL, preexec_fn=prepare).returncode != 0:
+        lines = out.with_name("log").read_text(errors="replace").splitlines()
+        rows = _rows_of(results(out)) if has_records(out) else []
+        return Outcome(rows, error=lines[-1] if lines else "`gossamer run` failed")
+    return _outcome_of(out)
+
+
+def _run_function(
+    start: Callable[..., Results],
+    function: Callable[..., Any],
+    arguments: dict[str, Any],
+    peers: int,
+    seed: int,
+    settings: Settings,
+    out: Path,
+) -> Outcome:
+    """``start`` is ``simulate()`` or ``launch()``."""
+    WorkerHandle.checkpoint_root = out.resolve()
+    Run.graph_seed = seed
+    bound = functools.partial(function, **arguments)
+    bound.__name__ = getattr(function, "__name__", "function")  # type: ignore[attr-defined]
     try:
-        launch(task, peers, config=_write_config(text, out), out=out, progress=False)
+        return _outcome_of(out, start(bound, peers, seed=seed, out=out, progress=False, **settings))
     except Error as error:
         if error.results is None:
             raise
         return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
-    return _read_run(out)
+
+
+def _launch_task(task: Task, text: str, peers: int, out: Path) -> Outcome:
+    try:
+        return _outcome_of(out, launch(task, peers, config=_write_config(text, out), out=out, progress=False))
+    except Error as error:
+        if error.results is None:
+            raise
+        return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
 
 
 def _reject_simulated_conditions(cell: Cell) -> None:
@@ -513,6 +543,16 @@ def check_values(cell: Cell) -> None:
     for origin, layer in cell.layers():
         values = {key: value for key, value in layer.items() if not callable(value)}
         native_check_values(origin, _to_sets(values))
+
+
+def make_trials(runs: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
+    """Returns a trial for each accepted cell. It first runs the probes that they need."""
+    probes = [cell.workload.probe(cell) for cell, _ in runs]
+    runner.run(probe for probe in probes if probe)
+    return [
+        cell.workload.trial(cell, shortening, runner[probe] if probe else None)
+        for (cell, shortening), probe in zip(runs, probes, strict=True)
+    ]
 
 
 def read_network(settings: Settings) -> Network:
@@ -532,23 +572,14 @@ def _to_sets(settings: Settings) -> list[tuple[str, str]]:
     ]
 
 
-def _load_topology(settings: Settings) -> TrialConfig:
-    return TrialConfig.load("", [("topology", _to_sets(settings))], True, True)
-
-
-def _sets(settings: Settings, key: str) -> bool:
-    """Returns whether the settings give a value to a key, by its dotted name or within its section."""
-    section, _, name = key.partition(".")
-    return key in settings or (isinstance(settings.get(section), Mapping) and name in settings[section])
-
-
-def _describe(config: TrialConfig) -> tuple[str, list[Path]]:
-    """Returns the resolved config, which contains the topology, and the files of the dataset."""
+def _describe(config: TrialConfig) -> tuple[str, Settings]:
+    """Returns the resolved config, which contains the topology, and the keys of the dataset's files."""
     text = config.to_yaml()
-    return text, named_files(parse_yaml(text, "config").get("trainer"))
+    data = parse_yaml(text, "config").get("trainer", {}).get("data", {})
+    return text, {f"trainer.data.{key}": value for key, value in data.items() if key in _DATA_FILE_KEYS}
 
 
-def _config_variables() -> dict[str, str]:
+def config_variables() -> dict[str, str]:
     """Returns the environment variables that set config keys."""
     keys = {part for key in config_keys() for part in (key, key.partition(".")[0])}
     names = {f"GOSSAMER_{key.upper().replace('.', '_')}" for key in keys}
@@ -610,12 +641,18 @@ def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: in
     return max(exact_steps + rounds * local_steps, shortest)
 
 
-def _read_run(out: Path, values: Sequence[Any] = ()) -> Outcome:
-    """Reads a run's output directory. The means of the peers' return ``values`` join its final results."""
+def _outcome_of(out: Path, run: Results | None = None) -> Outcome:
+    """Returns the curve of a finished run, which is read from ``out`` unless it is given.
+
+    The means of the peers' return values join its final results.
+    """
     if not (out / "summary.json").exists():
         return Outcome(error="the training code wrote no results; it must join the run and call finish()")
-    rows = _rows_of(results(out))
-    rows[-1] |= _mean_values(values)
+    run = run or results(out)
+    rows = _rows_of(run)
+    returned = {recorded_name(name): mean for name, mean in _mean_values(_counted_values(run)).items()}
+    columns = unique_names(returned, {*COLUMNS, *RECORDED} - set(QUALITY), LOGGED)
+    rows[-1] |= {columns[name]: mean for name, mean in returned.items()}
     return Outcome(rows)
 
 

@@ -1,0 +1,57 @@
+"""The output directory of a sweep, which may also hold files of the user."""
+
+import json
+import os
+import re
+from pathlib import Path
+
+from ..._runtime.errors import ConfigError
+
+_WRITTEN = ".sweep-files.json"
+
+
+def claim_directory(out: Path, force: bool) -> Path:
+    """Creates the cache of trials in ``out``, and returns it."""
+    cache = out / "trials"
+    try:
+        others = set(os.listdir(out)) - {cache.name} if out.exists() else set()
+        trials = os.listdir(cache) if cache.exists() else []
+        is_ours = any(re.fullmatch("(unfinished-)?[0-9a-f]{32}", name) for name in trials)
+        if (others - {_WRITTEN} or trials) and not (is_ours or _WRITTEN in others or force):
+            raise ConfigError(
+                f"{out} contains other files; choose another directory, or pass --force (force=True in "
+                "Python)"
+            )
+        cache.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        raise ConfigError(f"cannot create the output directory: {error}") from None
+    return cache
+
+
+class OutputFiles:
+    """Keeps a list of the files that a sweep writes, so that the next one removes only those."""
+
+    def __init__(self, out: Path) -> None:
+        self._out = out
+        try:
+            self._names: list[str] = json.loads((out / _WRITTEN).read_bytes())
+        except (FileNotFoundError, ValueError):
+            self._names = []
+
+    def add(self, name: str) -> Path:
+        """Returns the path of a file that the caller is about to write. Its directory exists."""
+        path = self._out / name
+        path.parent.mkdir(exist_ok=True)
+        if name not in self._names:
+            self._names.append(name)
+            (self._out / _WRITTEN).write_text(json.dumps(self._names))
+        return path
+
+    def remove(self, pattern: str) -> None:
+        """Removes the files that match a glob pattern, if a sweep has written them."""
+        for path in self._out.glob(pattern):
+            name = path.relative_to(self._out).as_posix()
+            if name in self._names:
+                path.unlink()
+                self._names.remove(name)
+                (self._out / _WRITTEN).write_text(json.dumps(self._names))

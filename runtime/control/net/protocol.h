@@ -10,7 +10,7 @@
 namespace gossamer::control {
 
 // Peers whose versions of the control protocol differ reject each other.
-inline constexpr std::uint32_t kProtocolVersion = 12;
+inline constexpr std::uint32_t kProtocolVersion = 13;
 
 // Returns a random non-zero ID for a process or a run.
 std::uint64_t random_id();

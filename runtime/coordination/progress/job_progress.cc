@@ -17,11 +17,9 @@ namespace {
 
 // How many steps a count may differ from the mean before a peer follows the mean. This is about the
 // error of the estimated mean, which equally fast peers must not mistake for a difference in speed.
-constexpr double kToleratedLead = 4;
+constexpr double kErrorOfMean = 4;
 // How many steps a fast peer runs ahead of the mean, so that the others learn in time what they may skip.
-constexpr std::uint64_t kFastPeersLead = 1;
-// How far the step numbers may fall behind the reported work before the peers skip untried ones.
-constexpr double kToleratedLag = 2;
+constexpr double kFastPeersLead = 1;
 
 // Returns this peer's own rank if it is the only member.
 PeerId member_after_self(const Group& group) {
@@ -169,26 +167,33 @@ Result<> JobProgress::resume(bool may_skip) {
   // The members of an elastic run resume at a common step, which also stands for the absent ranks.
   std::vector<std::uint64_t> steps(env_.config.topology.regular_peers(), step());
   steps.resize(group.size());  // that step includes the work of the spare ranks
-  if (!env_.elastic()) {
-    wire::WorkerMessage own;
-    own.set_own_steps(life_.steps());
-    GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(group, own));
-    for (const auto& [peer, message] : all) steps[peer] = message.own_steps();
-    GOSSAMER_TRY_ASSIGN(resumes_at_, choose_resumed_step(may_skip));
-  }
+  if (!env_.elastic()) GOSSAMER_TRY(gather_resumed_steps(may_skip, steps));
   counts_.reset(steps);
   return {};
 }
 
-// Local rank 0 decides for its node, because only it knows whether the peers' loops differ.
-Result<std::uint64_t> JobProgress::choose_resumed_step(bool may_skip) {
+// Sets the peers' `own_steps`, and the step at which this one resumes. Local rank 0 chooses that for its
+// node, because only it knows whether the peers' loops differ.
+Result<> JobProgress::gather_resumed_steps(bool may_skip, std::vector<std::uint64_t>& own_steps) {
   wire::WorkerMessage own;
-  own.set_job_step(step());
-  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_distinct(connection_.group(), own));
-  if (may_skip)
-    for (const auto& [peer, message] : all) own.set_job_step(std::max(own.job_step(), message.job_step()));
-  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, own));
-  return leader.job_step();
+  own.mutable_resumed_steps()->set_own(life_.steps());
+  own.mutable_resumed_steps()->set_job(step());
+  GOSSAMER_TRY_ASSIGN(const auto all, worker_messages::gather_from_peers(connection_.group(), own));
+  wire::WorkerMessage choice;
+  choice.set_job_step(step());
+  for (const auto& [peer, message] : all) {
+    own_steps[peer] = message.resumed_steps().own();
+    if (may_skip) choice.set_job_step(std::max(choice.job_step(), message.resumed_steps().job()));
+  }
+  GOSSAMER_TRY_ASSIGN(const auto leader, worker_messages::from_leader(env_.node, choice));
+  resumes_at_ = leader.job_step();
+  return {};
+}
+
+// This waits for a loop with a total, because the peer must not skip that loop's last iteration.
+void JobProgress::skip_to_resumed_step() {
+  if (total_ && !life_.has_stepped() && step() < std::min(resumes_at_, *total_))
+    set_step(std::min(resumes_at_, *total_ - 1));
 }
 
 void JobProgress::save(wire::TrainingStateHeader& header) const {
@@ -226,11 +231,13 @@ Result<> JobProgress::load(const wire::TrainingStateHeader& header) {
 
 void JobProgress::begin_iteration() {
   note_collectives();
+  iteration_has_call_ = false;
   if (total_ && exchanges_counts()) iteration_ = step();
 }
 
 void JobProgress::end_iteration() {
   note_collectives();
+  if (iteration_has_call_ && !own_first_collective_) own_first_collective_ = iteration_;
   if (iteration_ && !own_first_collective_) counts_.set_tried(*iteration_);
   iteration_.reset();
 }
@@ -245,7 +252,7 @@ void JobProgress::note_collectives() {
   const std::uint64_t begun = connection_.group().collectives_begun();
   if (std::exchange(noted_collectives_, begun) >= begun) return;
   latest_collective_ = iteration_.value_or(step());
-  if (!own_first_collective_) own_first_collective_ = iteration_;
+  if (iteration_) iteration_has_call_ = true;
 }
 
 // The members make the calls of the steps before this peer's admission without it.
@@ -323,8 +330,7 @@ Result<> JobProgress::wait_for_recent_counts() {
 }
 
 Result<> JobProgress::update() {
-  if (total_ && !life_.has_stepped() && step() < std::min(resumes_at_, *total_))
-    set_step(std::min(resumes_at_, *total_ - 1));
+  skip_to_resumed_step();
   if (!needs_update_) return {};
   needs_update_ = false;
   if (!total_) return {};
@@ -353,19 +359,16 @@ std::uint64_t JobProgress::step_from_mean() {
   // the loop without its steps, and it would have to take all of those by itself.
   const double difference =
       std::max(std::abs(mean - static_cast<double>(step())), counts_.largest_lag(group));
-  if (difference > kToleratedLead) follows_mean_ = true;
+  if (difference > kErrorOfMean) follows_mean_ = true;
   if (!follows_mean_) return step();
 
   const std::uint64_t final_iteration = *total_ - 1;
   const std::uint64_t target = std::min(static_cast<std::uint64_t>(std::round(mean)), final_iteration);
-  if (target >= step()) return std::min(target, highest_step_to_skip_to());
-  const bool repeats = step() > target + kFastPeersLead || step() == final_iteration;
+  if (target >= step()) return std::clamp(counts_.tried_until(), step(), target);
+  // A number that has been repeated in error cannot be made up for, so doubts count against repeating.
+  const double lead = kFastPeersLead + counts_.steps_in_transit(group);
+  const bool repeats = static_cast<double>(step() - target) > lead || step() == final_iteration;
   return repeats ? step() - 1 : step();
-}
-
-std::uint64_t JobProgress::highest_step_to_skip_to() const {
-  const auto outrun = static_cast<std::uint64_t>(std::max(counts_.reported_mean() - kToleratedLag, 0.));
-  return std::max({step(), counts_.tried_until(), outrun});
 }
 
 // Aligns this peer with the first collective call of any peer.
@@ -380,6 +383,9 @@ Result<> JobProgress::poll() {
   GOSSAMER_TRY(compare_loops());
   if (!exchanges_counts()) return {};
   note_collectives();
+  // The others should come to the call in which this peer waits, although its steps no longer raise the mean.
+  if (iteration_ && iteration_has_call_ && !first_collective_)
+    GOSSAMER_TRY(counts_.stop(connection_.group(), /*reached=*/*iteration_));
   return exchange_messages();
 }
 

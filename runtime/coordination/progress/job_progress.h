@@ -8,15 +8,16 @@
 // the mean, so a fast peer repeats a step number now and then, and a slow one skips some. Every peer runs
 // exactly one iteration with the number N - 1, and ends at N.
 //
-// A peer skips only the numbers that another one has run without a collective call, so all peers arrive at
-// the loop's first call. That is impossible if the job advances faster than its fastest peer, as with spare
-// ranks. The peers then skip numbers that none of them has run.
+// A peer skips only the numbers that another one has run without a collective call. Some peer therefore runs
+// each number, and all arrive at the loop's first call. If spare ranks make the mean advance faster than the
+// fastest peer, that peer's numbers decide when the loop ends.
 //
 // In two cases, the peers cannot share the work. They then log a warning, and count their own steps:
 //
 //   - The loop makes a collective call, as in `if (step % 100 == 0) barrier()`, which needs all peers to see
-//     the same step numbers. The first peer to make such a call announces its step, and the others go there.
-//     One that has made a call at a later step instead fails, because the two may not match.
+//     the same step numbers. A call counts once its iteration has been completed, because until then the
+//     program may have left the loop. A peer that has made its first call at a later step than another one
+//     fails, because the two may not match.
 //   - The peers' loops have different totals, as with uneven data. The mean would reach the largest total
 //     only after one peer had made up for the steps that all others lack.
 //
@@ -69,8 +70,9 @@ class JobProgress final : public Protocol {
   void set_total(std::optional<std::uint64_t> total);
   // Whether the loop has such a total, and step() has reached it.
   bool has_reached_total() const { return total_ && step() >= *total_; }
-  // Optional. Call when the program has left its loop in the middle of an iteration, as by `break`. Later
-  // collective calls then do not count as calls of the loop, and no other peer skips that step.
+  // Call when the program has left its loop in the middle of an iteration, as by `break`, at the latest
+  // before the next Worker::between_steps(). No other peer skips that step, and its collective calls do not
+  // count as calls of the loop.
   void abandon_iteration();
 
   // For starting and resuming.
@@ -113,7 +115,8 @@ class JobProgress final : public Protocol {
   bool shares_work() const;
   bool exchanges_counts() const;
   bool has_periodic_collectives() const;
-  Result<std::uint64_t> choose_resumed_step(bool may_skip);
+  Result<> gather_resumed_steps(bool may_skip, std::vector<std::uint64_t>& own_steps);
+  void skip_to_resumed_step();
   void note_collectives();
   std::uint64_t admitted_at() const;
   Result<> check_first_collective() const;
@@ -126,7 +129,6 @@ class JobProgress final : public Protocol {
   void count_exact_step();
   Result<> exchange_messages();
   std::uint64_t step_from_mean();
-  std::uint64_t highest_step_to_skip_to() const;
   std::uint64_t step_in_lockstep();
   void warn_not_shared(std::string_view cause, std::string_view remedy);
 
@@ -145,8 +147,9 @@ class JobProgress final : public Protocol {
   bool has_fixed_steps_ = false;  // the latest step was not one of a loop with a total
 
   std::optional<std::uint64_t> iteration_;  // the step of the one in progress
-  std::uint64_t noted_collectives_ = 0;     // Group::collectives_begun() at the last note_collectives()
-  std::uint64_t latest_collective_ = 0;     // the step of this peer's latest call, also outside a loop
+  bool iteration_has_call_ = false;
+  std::uint64_t noted_collectives_ = 0;  // Group::collectives_begun() at the last note_collectives()
+  std::uint64_t latest_collective_ = 0;  // the step of this peer's latest call, also outside a loop
   std::optional<std::uint64_t> own_first_collective_;  // the step of this peer's first call within the loop
   std::optional<std::uint64_t> first_collective_;      // the earliest such step of any peer
 

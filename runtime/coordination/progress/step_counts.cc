@@ -54,6 +54,7 @@ void StepCounts::reset(const std::vector<std::uint64_t>& steps) {
   for (const std::uint64_t count : steps) entries_.push_back({.steps = count});
   reached_ = 0;
   tried_until_ = 0;
+  echoed_ = 0;
   backlogs_.clear();
   window_ = {};
 }
@@ -75,10 +76,13 @@ double StepCounts::mean(const Group& group) const {
   return std::max(sum / static_cast<double>(entries_.size() - spare_ranks_), static_cast<double>(reached_));
 }
 
-double StepCounts::reported_mean() const {
-  double sum = 0;
-  for (const Entry& entry : entries_) sum += static_cast<double>(entry.steps);
-  return sum / static_cast<double>(entries_.size() - spare_ranks_);
+// The echo of this peer's count is also old if its partners are slow or frozen, but the round trip is not.
+double StepCounts::steps_in_transit(const Group& group) const {
+  if (step_time_ <= 0) return 0;
+  const std::uint64_t own = steps_of(group.rank());
+  const auto since_echo = static_cast<double>(own - std::min(own, echoed_));
+  const double per_round_trip = std::floor(seconds(window_.round_trip()) / step_time_);
+  return std::min(since_echo, per_round_trip) * static_cast<double>(counting_hops(entries_.size()));
 }
 
 double StepCounts::largest_lag(const Group& group) const {
@@ -115,7 +119,9 @@ Result<> StepCounts::send(Group& group) {
 }
 
 Duration StepCounts::time_to_wait(const Group& group, std::uint64_t total) {
-  window_.resize(static_cast<double>(total) - mean(group), counting_hops(entries_.size()));
+  // The loop goes on until both the work and the step numbers have reached the total.
+  const double done = std::min(mean(group), static_cast<double>(tried_until_));
+  window_.resize(static_cast<double>(total) - done, counting_hops(entries_.size()));
   Duration longest{};
   for (const PeerId partner : counting_partners(group))
     longest = std::max(longest, window_.time_to_wait(partner));
@@ -186,7 +192,9 @@ Result<> StepCounts::receive(Group& group) {
     if (merge(table, arrived_at)) has_changed = true;
     const Entry of_sender = entry_of(table, sender);
     const float step_time = of_sender.has_stopped() ? 0 : of_sender.step_time;
-    window_.receive(sender, entry_of(table, group.rank()).steps, from_seconds(step_time), clock_.now());
+    const std::uint64_t echo = entry_of(table, group.rank()).steps;
+    echoed_ = std::max(echoed_, echo);
+    window_.receive(sender, echo, from_seconds(step_time), clock_.now());
     if (table.is_query()) askers.push_back(sender);
   }
   for (const PeerId asker : askers) GOSSAMER_TRY(send_to(group, asker));

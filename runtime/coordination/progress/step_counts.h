@@ -45,8 +45,9 @@ class StepCounts {
   // Estimates the mean over all ranks, including absent ones. A spare rank has no share of the work, so its
   // steps only add to those of the others.
   double mean(const Group& group) const;
-  // The same, but only from the steps that have been reported, which makes it a lower bound.
-  double reported_mean() const;
+  // How many steps mean() may lack, because it does not know for how long the counts have travelled. That is
+  // 0 unless messages take longer than steps.
+  double steps_in_transit(const Group& group) const;
   // A lower bound of the number of steps by which the slowest member is behind mean(). It may be negative.
   double largest_lag(const Group& group) const;
 
@@ -102,9 +103,10 @@ class StepCounts {
   std::vector<Entry> entries_;  // by rank
   std::uint64_t reached_ = 0;   // the largest lower bound that a peer has announced
   std::uint64_t tried_until_ = 0;
-  float step_time_ = 0;   // of this peer
-  Time step_ended_;       // the last one of this peer
-  std::size_t turn_ = 0;  // selects the next partner
+  std::uint64_t echoed_ = 0;  // the largest count of this peer that has come back in a table
+  float step_time_ = 0;       // of this peer
+  Time step_ended_;           // the last one of this peer
+  std::size_t turn_ = 0;      // selects the next partner
   std::map<PeerId, Backlog> backlogs_;
   StepWindow window_;
 };

@@ -40,6 +40,8 @@ class StepWindow {
   void receive(PeerId partner, std::uint64_t known_steps, Duration step_time, Time now);
   // The longest time for which the next step must wait for `partner`.
   Duration time_to_wait(PeerId partner) const;
+  // The latest time that a query and its answer have spent in transit.
+  Duration round_trip() const { return last_round_trip_; }
 
  private:
   struct Query {

@@ -367,18 +367,51 @@ def test_slow_peer_does_not_skip_the_step_in_which_the_others_validate(due):
 
 
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
-def test_collectives_never_mismatch_silently_if_messages_take_ten_steps(mode):
-    """The peers underestimate the mean, and may later have to skip numbers that none of them has run."""
+def test_no_peer_jumps_into_a_later_collective_if_messages_take_ten_steps(mode):
     for first in range(32, 44):
         calls, network = [first, first + 1], {**with_straggler(1, 3), "control": "1 s"}
         run = functools.partial(average_at, calls, operator.ge, ends=[40, 80])
-        try:
-            results = gossamer.simulate(run, 4, network=network, membership={"mode": mode}, **AD_PSGD)
-        except gossamer.ConfigError as error:
-            assert "Make collective calls between loops" in str(error)
-        else:
-            for means in results.values:
-                assert means == results.values[0] and all(mean.is_integer() for mean in means)
+        results = gossamer.simulate(run, 4, network=network, membership={"mode": mode}, **AD_PSGD)
+        assert results.values == [calls] * 4
+
+
+@pytest.mark.parametrize("seeds", [range(6), *long(range(6, 60))], ids=str)
+def test_some_peer_takes_every_step_number(seeds):
+    for seed in seeds:
+        draw = random.Random(seed).choice
+        peers = draw([2, 3, 4, 8])
+        network = {
+            "compute": {"lognormal": "10 ms", "sigma": draw([0.01, 0.5])},
+            "control": {"lognormal": draw(["1 ms", "30 ms", "100 ms"]), "sigma": draw([0.1, 1])},
+            "stragglers": [{"peer": 1, "factor": draw([1, 3])}],
+        }
+        results = simulate_counting(200, peers, network=network, seed=seed, max_weight_growth=0)
+        assert {number for numbers, _, _ in results.values for number in numbers} == set(range(200)), seed
+        if network["control"]["sigma"] < 1:  # a message that takes seconds makes its sender count as frozen
+            assert results.peers.steps.mean() == pytest.approx(200, rel=0.03), seed
+
+
+@pytest.mark.parametrize("holds_iterator", [False, True])
+def test_collective_after_a_break_is_not_one_of_the_loop(holds_iterator, capfd):
+    def run():
+        session = gossamer.Session(model := numpy.zeros(1, numpy.float32))
+        loops = [session.steps(100)]
+        for step in loops[0] if holds_iterator else loops.pop():
+            session.exchange(model, 0.1)
+            if step >= 40 + 3 * session.rank:
+                break
+        mean = session.average(numpy.float32([session.rank])).item()
+        taken = 0
+        for _ in session.steps(200):
+            session.exchange(model, 0.1)
+            taken += 1
+        session.finish(model)
+        return mean, taken
+
+    means, taken = zip(*gossamer.simulate(run, 4, network=with_straggler(1), **AD_PSGD).values)
+    assert means == (1.5,) * 4
+    assert taken[1] < 0.7 * taken[0]  # the second loop still shares its steps
+    assert SLOWEST_DECIDES not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("mode", ["fixed", "elastic"])
@@ -772,8 +805,8 @@ def test_others_save_if_a_peer_freezes_before_the_commit(frozen, stops, tmp_path
     for moment in range(1400, 2000, 50):
         directory = tmp_path / str(moment)
         faults = {"pauses": [{"peer": frozen, "at": f"{moment} ms", "length": "60 s"}], "crashes": crashes}
-        ending = "SystemExit: 130|no peer has completed" if stops else "no peer has completed"
-        with pytest.raises(gossamer.Error, match=ending):
+        ending = "^130$|no peer has completed" if stops else "no peer has completed"
+        with pytest.raises((gossamer.Error, SystemExit), match=ending):
             gossamer.simulate(run, 3, faults=faults, **settings)
         saved = max((int(path.parent.name) for path in directory.glob("*/manifest*.json")), default=0)
         assert saved >= (9 if stops else 30), moment

@@ -195,6 +195,14 @@ TEST(SharePolicy, NeedsFewerStepsTheMoreTheSpeedsDifferAndTheLessTheyVary) {
   EXPECT_GE(most_steps({1.5, 1.2, 1}, 0.1), SpeedReport::kSteps);
 }
 
+TEST(SharePolicy, CorrectsAnEarlyChangeBeforeItTakesEffect) {
+  Job job{.speeds = {4, 2, 1}, .nominal = 28, .sigmas = {0, 0, 0.1}};
+  ASSERT_TRUE(job.report_early());
+  EXPECT_EQ(job.latest.counts[1], job.latest.counts[2]);  // two times say little about the last peer
+  ASSERT_TRUE(job.report_early());
+  EXPECT_GT(job.utilization(), 0.85);
+}
+
 // Equal shares reach 3/7 of the ideal throughput.
 TEST(SharePolicy, EarlyChangeIsAGainAndOneFullReportCompletesIt) {
   const std::vector<std::vector<double>> jitters = {{0}, {0.01}, {0.05}, {0.1}, {0, 0, 0.1}, {0.1, 0, 0}};

@@ -77,6 +77,11 @@ void ScriptMessages::save(const MessageQueues& queues, const StateWriter& to) {
   to.message("messages", list);
 }
 
+bool ScriptMessages::has_saved_messages(const StateReader& from) {
+  const auto list = from.message<stored::QueuedMessages>("messages");
+  return list && list->senders_size() > 0;
+}
+
 Result<> ScriptMessages::load(MessageQueues& queues, std::size_t peers, const StateReader& from) {
   GOSSAMER_TRY_ASSIGN(const auto list, from.message<stored::QueuedMessages>("messages"));
   for (int i = 0; i < list.senders_size(); ++i) {

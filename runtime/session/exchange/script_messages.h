@@ -41,6 +41,8 @@ class ScriptMessages {
   // Write and read the messages that have arrived. They require the engine's lock.
   static void save(const MessageQueues& queues, const StateWriter& to);
   static Result<> load(MessageQueues& queues, std::size_t peers, const StateReader& from);
+  // Whether load() would restore any.
+  static bool has_saved_messages(const StateReader& from);
 
  private:
   Result<> check_call(std::string_view call, std::optional<PeerId> peer) const;

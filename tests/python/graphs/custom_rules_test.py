@@ -295,6 +295,26 @@ def test_checkpoint_keeps_unread_messages(synchronization, tmp_path):
         assert_identical(second, torch.full([20_000], 1 - rank))
 
 
+@pytest.mark.parametrize(("peers", "topology"), [(4, "complete"), (3, "ring"), (5, "ring")])
+def test_resume_that_would_lose_unread_messages_is_refused(peers, topology, tmp_path):
+    def script(gossip):
+        gossip.resume(tmp_path)
+        if gossip.step:
+            return len(gossip.receive())
+        for _ in gossip.steps(2):
+            gossip.end_step(0.1)
+        if gossip.rank == 0:
+            gossip.send(0.5, 3)
+        gossip.save(tmp_path)
+
+    run(script, 4, topology="ring")
+    with pytest.raises(ConfigError, match="has messages that your rule has not received"):
+        run(script, peers, topology=topology)
+    assert run(script, 4, topology="ring").values == [0, 0, 0, 1]
+    accepted = run(script, peers, topology=topology, checkpoint={"accept_changed_job": True})
+    assert accepted.values == [0] * peers
+
+
 class PushSumWeight:
     value = 1.0
 

@@ -115,6 +115,24 @@ void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
       "Declares that an error has ended the loop, so that the next job continues it.");
   type.def("end_loop", blocking(&TrainingLoops::end), "completed"_a, "total"_a, "unit"_a,
            "Saves the checkpoint of a loop that has reached its total.");
+  type.def_prop_ro(
+      "repeats_finished_job",
+      [](PythonCheckpointer& self) { return self.owner.worker().loops().repeats_finished_job(); },
+      "After ``end_loop()``: whether that was the last loop of a finished job, and this one has added no "
+      "step.");
+}
+
+void bind_clean_exits(nb::module_& module) {
+  module.def(
+      "record_at_clean_exit",
+      [](const std::string& directory, std::uint64_t process, std::uint64_t processes) {
+        record_at_clean_exit(directory, {.process = process, .processes = processes});
+      },
+      "directory"_a, "process"_a, "processes"_a, "Leaves a record there if this process exits with code 0.");
+  module.def("record_clean_exit_now", &record_clean_exit_now, "Writes the pending record, if there is one.");
+  module.def("has_job_finished", &has_job_finished, "directory"_a,
+             "Whether all processes of a job have left their record there.");
+  module.def("forget_clean_exits", &forget_clean_exits, "directory"_a, "Removes those records.");
 }
 
 void bind_custom_formats(nb::class_<PythonCheckpointer>& type) {
@@ -162,6 +180,7 @@ void bind_checkpointer(nb::module_& module) {
   bind_resuming(type);
   bind_loop_totals(type);
   bind_custom_formats(type);
+  bind_clean_exits(module);
 }
 
 }  // namespace gossamer

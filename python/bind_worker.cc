@@ -1,6 +1,7 @@
 // Binds _core.Worker: the life cycle of a training process. runtime/worker/worker.h describes each call.
 #include "python/python_worker.h"
 #include "runtime/checkpoint/checkpointer.h"
+#include "runtime/checkpoint/training_loops.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/state/state_guard.h"
@@ -151,6 +152,9 @@ void bind_end(nb::class_<PythonWorker>& type) {
       "directory"_a, "usage"_a, "remedy"_a,
       "Makes a stop without a checkpoint write the weights, and log how to load them and to get "
       "checkpoints.");
+  type.def(
+      "keep_weights_on_abort", [](PythonWorker& self) { self.script().worker->keep_weights_on_abort(); },
+      "Makes ``abort()`` write those weights too, unless a checkpoint has the last step.");
   type.def_prop_ro(
       "stops_alone", [](PythonWorker& self) { return self.script().worker->stops_alone(); },
       "Whether a stop has interrupted this process at a point that the others of its node do not know.");
@@ -161,7 +165,18 @@ void bind_end(nb::class_<PythonWorker>& type) {
            nb::sig("def finish(self, lr: float, ending: gossamer._runtime.peer.Ending, "
                    "saves_replicas: bool) -> None"),
            "Waits for all peers, computes the final model, and writes the models and the report.");
-  type.def("leave", blocking(&Worker::leave), "Leaves the run after ``finish()`` or a stop.");
+  type.def(
+      "leave",
+      [](PythonWorker& self) {
+        self.call([](Worker& worker) -> Result<> {
+          GOSSAMER_TRY(worker.leave());
+          worker.loops().record_at_clean_exit();
+          return {};
+        });
+      },
+      "Leaves the run after ``finish()`` or a stop.");
+  type.def("leave_unchanged", blocking(&Worker::leave_unchanged),
+           "Collective: leaves a job that had already finished, and keeps that job's results.");
   type.def(
       "abort",
       [](PythonWorker& self, Errc code, const nb::bytes& message) {

@@ -47,7 +47,8 @@ struct PeerOptions {
   /// and buffers of the latest checkpoint there.
   std::string start_from;
 
-  /// Whether SIGTERM, SIGUSR1 and SIGHUP call Peer::request_stop() while a run has a `checkpoint_dir`.
+  /// Whether SIGINT, SIGTERM, SIGUSR1 and SIGHUP call Peer::request_stop() while a run has a
+  /// `checkpoint_dir`.
   ///
   /// Signals that the program already handles or ignores are left alone.
   bool handle_signals = true;

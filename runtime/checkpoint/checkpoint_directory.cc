@@ -58,6 +58,11 @@ Result<bool> CheckpointDirectory::prepare_manual_save(const std::string& directo
   return true;
 }
 
+void CheckpointDirectory::cancel_manual_save() {
+  manual_lock_.reset();
+  manual_path_.clear();
+}
+
 // Leaves `lock` empty if this process needs none.
 Result<> CheckpointDirectory::take_lock(const std::string& directory,
                                         std::optional<DirectoryLock>& lock) const {

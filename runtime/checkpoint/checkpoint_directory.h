@@ -34,6 +34,8 @@ class CheckpointDirectory {
   // if that is neither the claimed directory nor the one that it has last saved to. Fails if another run uses
   // it.
   Result<bool> prepare_manual_save(const std::string& directory, std::uint32_t keep);
+  // Takes back a call that has returned true.
+  void cancel_manual_save();
 
   // The claimed directory, or an empty string.
   const std::string& path() const { return path_; }

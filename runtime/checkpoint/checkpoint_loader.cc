@@ -76,7 +76,8 @@ Result<PreparedStart> CheckpointLoader::prepare(const CheckpointSource& from, St
                              // The saved plan is not known yet, but it can only have shortened the start.
                              .exact_steps = env_.config.synchronization.exact_steps,
                              .min_peers = env_.config.membership.min_peers,
-                             .force_restart = env_.config.membership.force_restart};
+                             .force_restart = env_.config.membership.force_restart,
+                             .accepts_changed_job = env_.config.checkpoint.accept_changed_job};
   return prepare_start(session, env_.node, request, identity_.launched_ranks(), env_.clock, env_.log);
 }
 
@@ -118,6 +119,11 @@ Result<> CheckpointLoader::load_training_state(const CheckpointSource& from, con
 Result<> CheckpointLoader::take_over_run(const std::string& directory, const StartPlan& plan) {
   identity_.continue_run(plan);
   if (env_.config.external_loop) loops_.set_early_ends(plan.ended_totals);
+  if (!plan.finished_job.empty()) {  // the peers' loops may have had different totals
+    auto exit = std::ranges::find(plan.finished_job, identity_.process_number(), &CleanExit::process);
+    if (exit == plan.finished_job.end()) exit = plan.finished_job.begin();
+    loops_.set_finished_loop({exit->total, exit->unit});
+  }
   if (!env_.elastic() && plan.resume) remove_member_lists(directory);  // an earlier job may have been elastic
   if (plan.discards) GOSSAMER_TRY(remove_finished_run(directory));
   identity_.mark_disk(directory);

@@ -15,6 +15,7 @@
 #include "base/message.h"
 #include "kernels/device/convert_kernels.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
+#include "runtime/session/exchange/script_messages.h"
 
 namespace gossamer {
 namespace {
@@ -322,8 +323,9 @@ class StartReader {
     }
     const auto& [root, answer] = *answers_.begin();
     GOSSAMER_TRY(gather(peers_.rank() == root ? packed : ""));
-    if (peers_.rank() != root && answer.inventory)
-      for (const Manifest& known : answer.inventory->manifests) std::erase(own_.manifests, known);
+    if (peers_.rank() == root || !answer.inventory) return {};
+    for (const Manifest& known : answer.inventory->manifests) std::erase(own_.manifests, known);
+    if (own_.clean_exits == answer.inventory->clean_exits) own_.clean_exits.clear();
     return {};
   }
 
@@ -398,6 +400,7 @@ class StartReader {
       return Failure(*plan.refusal);
     }
     if (!plan.resume) return PreparedStart{plan};
+    GOSSAMER_TRY(check_unread_messages(*plan.resume));
 
     ResumePoint point{*plan.resume, plan.resume->ranks.at(peers_.rank())};
     const std::uint64_t own = point.own.source.id;
@@ -417,6 +420,27 @@ class StartReader {
         saved_local_momentum && point.own.source.peer != peers_.rank() && !session_.exchanges_gradients();
     if (!point.averaged.empty()) GOSSAMER_TRY(combine_replicas(point.averaged, &point));
     return PreparedStart{plan, std::move(point)};
+  }
+
+  // The state of a script's own rule fits only its own model and the messages of the same moment, which only
+  // an exact resume restores. Push-sum, for example, would lose the weight that they carry.
+  Result<> check_unread_messages(const ResumePlan& resume) {
+    if (resume.exact || resume.manifest.algorithm != "custom" || request_.mode == StartMode::weights)
+      return {};
+    const auto has_messages = [](const auto& file) {
+      const Result<StateReader> archive = StateReader::open(file.second.algorithm());
+      return archive && ScriptMessages::has_saved_messages(archive->scope("algorithm"));
+    };
+    const bool loses_messages = !request_.accepts_changed_job && std::ranges::any_of(files_, has_messages);
+    GOSSAMER_TRY_ASSIGN(const auto answers, peers_.all_gather(loses_messages ? "loses" : "keeps"));
+    if (std::ranges::count(answers, "loses") == 0) return {};
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("the checkpoint at step {} in {} has messages that your rule has not received yet, "
+                    "and only a job with the same peers, graph and settings can restore them; resume "
+                    "with those, begin a new run with start_from(), or set "
+                    "checkpoint.accept_changed_job to discard the messages",
+                    resume.manifest.step, request_.source.path));
   }
 
   // Replaces the point's model tensors with values that all peers share. The first replica decides which of

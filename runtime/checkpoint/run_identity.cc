@@ -9,6 +9,7 @@
 #include "runtime/checkpoint/checkpoint_directory.h"
 #include "runtime/coordination/messages.h"
 #include "runtime/coordination/run_connection.h"
+#include "runtime/storage/clean_exit.h"
 #include "runtime/storage/identity.h"
 #include "runtime/storage/member_list.h"
 #include "runtime/storage/order.h"
@@ -87,6 +88,10 @@ Result<> RunIdentity::load(const wire::TrainingStateHeader& header) {
   return {};
 }
 
+std::uint64_t RunIdentity::process_number() const {
+  return connection_.group().rank() * env_.node.size + env_.node.rank;
+}
+
 // A simulated network has only one job.
 bool RunIdentity::tracks_directories() const { return env_.elastic() && !env_.config.simulated; }
 
@@ -129,6 +134,7 @@ void RunIdentity::poll() {
 void RunIdentity::mark_unfinished() {
   if (!env_.node.is_leader() || run_marker_dir_ == directory_.path()) return;
   run_marker_dir_ = directory_.path();
+  if (!run_marker_dir_.empty()) forget_clean_exits(run_marker_dir_);
   if (const auto written = write_run_id(run_marker_dir_, run_id_); !written)
     env_.log.warn("a restart may not recognize this run: {}", written.error().message);
 }

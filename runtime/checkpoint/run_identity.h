@@ -49,6 +49,8 @@ class RunIdentity {
   // The Manifest::sequence that all peers of an elastic run give their checkpoints, even though their disks
   // may have different histories. 0 if unknown.
   std::uint64_t sequence() const { return sequence_; }
+  // Tells this process from the others of its job.
+  std::uint64_t process_number() const;
   // The ranks that were present at the job's rendezvous.
   const std::vector<PeerId>& launched_ranks() const { return launched_ranks_; }
 

@@ -97,6 +97,9 @@ class StartPlanner {
     GOSSAMER_TRY(check_damage());
     plan_.newest_sequence = groups[0][0].sequence;
     collect_early_ends(plan_.resume->manifest.step);
+    std::string clean_exits;
+    for (const auto& [rank, disk] : disks_) clean_exits += disk.clean_exits;
+    if (run_has_finished()) plan_.finished_job = find_finished_job(clean_exits);
     return {};
   }
 

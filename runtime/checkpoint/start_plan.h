@@ -17,6 +17,7 @@
 // damaged, or when an elastic run lacks the disk of one of its last members (member_list.h).
 #pragma once
 
+#include "runtime/storage/clean_exit.h"
 #include "runtime/storage/inventory.h"
 
 namespace gossamer {
@@ -37,6 +38,7 @@ struct StartRequest {
   std::uint64_t exact_steps = 0;     // the number of initial steps that use all-reduce
   std::size_t min_peers = 0;         // membership.min_peers
   bool force_restart = false;        // membership.force_restart; that of any inventory counts too
+  bool accepts_changed_job = false;  // checkpoint.accept_changed_job
 
   bool continues() const { return mode == StartMode::continues || mode == StartMode::overwrites; }
 };
@@ -98,6 +100,8 @@ struct StartPlan {
   std::optional<ResumePlan> resume;   // no value if the job starts from step 0
   // The planned lengths of the loops that the script has left early, by unit; see kEarlyEndFile.
   std::map<std::string, std::uint64_t> ended_totals;
+  // The processes of the job that has saved the checkpoint, if all of them have exited cleanly.
+  std::vector<CleanExit> finished_job;
 };
 
 // REQUIRES: some peer is alive.

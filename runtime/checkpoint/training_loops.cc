@@ -78,6 +78,13 @@ void TrainingLoops::allow_rerun() const {
 
 void TrainingLoops::interrupt() { totals_.interrupt(); }
 
+bool TrainingLoops::repeats_finished_job() const { return totals_.repeats_finished_loop(); }
+
+// A simulated peer has no process of its own.
+void TrainingLoops::record_at_clean_exit() const {
+  if (exit_ && !env_.config.simulated) gossamer::record_at_clean_exit(directory_.path(), *exit_);
+}
+
 Result<> TrainingLoops::begin_finish() {
   if (totals_.in_loop() && directory_.enabled()) allow_rerun();
   const std::optional<std::uint64_t> resumed = life_.resumed_step();
@@ -98,6 +105,12 @@ void TrainingLoops::save_end_of_run() {
   if (!last_step_was_in_loop || !directory_.enabled()) return;
   allow_rerun();  // the aggregator may have changed since the loop ended
   if (saver_.has_unsaved_steps()) saver_.save_last_step_alone();
+  // All members of an elastic run know its attempt, whichever rendezvous they have come through.
+  exit_ = CleanExit{.job = env_.elastic() ? std::to_string(identity_.attempt()) : identity_.job_id(),
+                    .process = identity_.process_number(),
+                    .processes = connection_.member_count() * env_.node.size,
+                    .total = totals_.latest_loop().total,
+                    .unit = totals_.latest_loop().unit};
 
   const std::string record = totals_.early_end_record(identity_.run_id());
   if (record.empty() || life_.steps() == 0) return;

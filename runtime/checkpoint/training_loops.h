@@ -12,10 +12,12 @@
 #pragma once
 
 #include <cstdint>
+#include <optional>
 #include <string_view>
 
 #include "base/result.h"
 #include "runtime/coordination/worker_env.h"
+#include "runtime/storage/clean_exit.h"
 
 namespace gossamer {
 
@@ -52,6 +54,12 @@ class TrainingLoops {
   // Call before Worker::finish() if an error has ended the loop. None of this job's loops so far then counts
   // as left early, so the next job continues them.
   void interrupt();
+  // Call after end(). Returns whether that was the last loop of a job that has finished (clean_exit.h), and
+  // this job has added no step. The program may then call Worker::leave_unchanged().
+  bool repeats_finished_job() const;
+  // Call after Worker::leave(). Makes the job count as finished once all its processes have called this, and
+  // have exited with code 0. Does nothing unless the run has ended with a checkpoint of its last loop.
+  void record_at_clean_exit() const;
 
   // The end of the run. Worker makes these calls; a training loop does not need to.
 
@@ -83,6 +91,7 @@ class TrainingLoops {
   RunIdentity& identity_;
   LoopTotals& totals_;
   CheckpointSaver& saver_;
+  std::optional<CleanExit> exit_;  // set by save_end_of_run()
 };
 
 }  // namespace gossamer

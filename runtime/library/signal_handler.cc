@@ -26,7 +26,7 @@ void on_stop_signal(int signal) {
 }
 
 void replace_handlers(void (*from)(int), void (*to)(int)) {
-  for (const int signal : {SIGTERM, SIGUSR1, SIGHUP}) {
+  for (const int signal : {SIGINT, SIGTERM, SIGUSR1, SIGHUP}) {
     struct sigaction action {};
     ::sigaction(signal, nullptr, &action);
     if (action.sa_handler != from) continue;

@@ -2,6 +2,7 @@
 
 #include "base/file.h"
 #include "base/message.h"
+#include "runtime/storage/clean_exit.h"
 #include "runtime/storage/identity.h"
 #include "runtime/storage/inventory.pb.h"
 #include "runtime/storage/worker_state.pb.h"
@@ -72,7 +73,8 @@ Inventory read_inventory(const CheckpointSource& source, Log& log) {
                       .error = listing.errors.empty() ? "" : listing.errors.front(),
                       .error_step = listing.error_step,
                       .members = read_member_lists(root, log),
-                      .processes = read_process_files(root)};
+                      .processes = read_process_files(root),
+                      .clean_exits = read_clean_exits(root)};
   for (const Manifest& saved : listing.manifests) {
     inventory.saved_steps.emplace(saved.run, saved.step);
     if (const auto record = read_file(source.directory_of(saved.step) + kEarlyEndFile))
@@ -87,6 +89,7 @@ std::string pack_inventory(const Inventory& inventory) {
   WireInventory message;
   message.set_time_ms(inventory.time);
   message.set_force_restart(inventory.force_restart);
+  message.set_clean_exits(inventory.clean_exits);
   message.set_unfinished_run(inventory.unfinished_run);
   for (const auto& [run, step] : inventory.saved_steps) encode_run_step(run, step, message.add_saved_steps());
   for (const auto& [run, step] : inventory.partial_steps)
@@ -115,6 +118,7 @@ Result<Inventory> unpack_inventory(std::string_view bytes) {
   Inventory inventory;
   inventory.time = message->time_ms();
   inventory.force_restart = message->force_restart();
+  inventory.clean_exits = message->clean_exits();
   inventory.unfinished_run = message->unfinished_run();
   for (const auto& entry : message->saved_steps()) inventory.saved_steps[entry.run()] = entry.step();
   for (const auto& entry : message->partial_steps()) inventory.partial_steps[entry.run()] = entry.step();

@@ -664,11 +664,20 @@ Duration Worker::extend_hang_timeout(Duration extension) {
 Result<> Worker::save_checkpoint(const std::string& path, std::uint32_t keep) {
   const std::string directory = directory_->resolve(path);
   GOSSAMER_TRY_ASSIGN(const bool is_new, directory_->prepare_manual_save(directory, keep));
-  if (is_new && connection_->is_root() && identity_->has_other_run(directory))
-    env_.log.warn(
-        "this run replaces the checkpoints of another one in {}; to continue that run, resume from "
-        "the directory before the first step",
-        directory);
+  if (is_new && identity_->has_other_run(directory)) {
+    if (!options_.overwrite) {
+      directory_->cancel_manual_save();
+      keep_weights_on_abort();
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("{0} has checkpoints of another run, which saving there would remove; to continue "
+                      "that run, call resume(\"{0}\") before the first step; to begin a new one, choose "
+                      "another directory, or replace them with force=True",
+                      directory));
+    }
+    if (connection_->is_root())
+      env_.log.warn("starting over as requested; replacing the checkpoints of another run in {}", directory);
+  }
   GOSSAMER_TRY(check_model());
   if (has_pending_state() || connection_->in_dry_run()) {
     env_.log.warn("this peer is rejoining, so only the other members save to {}", directory);
@@ -682,6 +691,8 @@ void Worker::request_stop() { life_->request_stop(env_.clock.now()); }
 void Worker::keep_weights_on_stop(WeightsOnStop weights) {
   emergency_exit_->keep_weights_on_stop(std::move(weights));
 }
+
+void Worker::keep_weights_on_abort() { emergency_exit_->keep_weights_on_abort(); }
 
 bool Worker::stops_alone() const {
   if (saver_->attached()) job_stop_->update();

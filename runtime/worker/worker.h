@@ -347,6 +347,8 @@ class Worker {
   //
   // Calls check_model() first, and so may rejoin. A peer that has pending state or is in a dry run returns
   // success without saving.
+  //
+  // Errors: invalid_argument if the directory has checkpoints of another run, unless `overwrite` is set.
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
   // Requests a final checkpoint, after which between_steps() returns false. With fixed membership all peers
   // then stop, and in an elastic run only this one. Safe in signal handlers, on any thread and during any
@@ -361,6 +363,8 @@ class Worker {
   // Lets a loop without checkpoints stop on request: step() or between_steps() then fails with
   // Errc::interrupted, and abort() writes this peer's weights. All processes of a node must call it, or none.
   void keep_weights_on_stop(WeightsOnStop weights);
+  // Makes abort() write those weights whatever its error is, unless a checkpoint has the last step.
+  void keep_weights_on_abort();
   // Returns whether a stop has interrupted this process at a point that the others of its node do not know.
   bool stops_alone() const;
   // Returns whether a call has failed because peers with `balance` have reached a collective in different
@@ -384,6 +388,9 @@ class Worker {
   // Leaves the run. Call it after finish() has succeeded, or after between_steps() has returned false. In the
   // latter case, it waits for the final checkpoint, and fails with Errc::io if that was not saved.
   Result<> leave();
+  // Collective, in place of finish() and leave(), if TrainingLoops::repeats_finished_job(). Writes no model,
+  // and puts back the metrics and the report that joining has moved aside.
+  Result<> leave_unchanged();
   // Leaves the run after a failure, in place of leave(), and reports `error` to the other peers. May be
   // called even if join() has failed. First tries to save an emergency checkpoint if another peer caused the
   // error, if a stop request interrupted a call, or if training has finished but the final model is not on

@@ -1,6 +1,9 @@
 // The methods of Worker that end its part in a run.
 #include <fmt/format.h>
 
+#include <filesystem>
+
+#include "base/file.h"
 #include "runtime/checkpoint/checkpoint_saver.h"
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/rejoin/loop_follower.h"
@@ -12,6 +15,9 @@
 #include "runtime/coordination/run_connection.h"
 #include "runtime/coordination/statistics/sample_exchange.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/incidents.h"
+#include "runtime/monitoring/metrics/jsonl.h"
 #include "runtime/state/local_model.h"
 #include "runtime/state/metrics_recorder.h"
 #include "runtime/worker/averaging/finalizer.h"
@@ -20,6 +26,25 @@
 #include "runtime/worker/worker.h"
 
 namespace gossamer {
+namespace {
+
+// Moves the files of the last job back from their archive, over those that this job has begun.
+Result<> restore_last_attempt(const std::filesystem::path& directory, std::size_t peers) {
+  const std::optional<std::string> archive = last_attempt_with_records(directory);
+  if (!archive) return {};
+  std::error_code error;
+  std::filesystem::remove(directory / kIncidentFile, error);
+  for (PeerId peer = 0; peer < peers; ++peer)
+    std::filesystem::remove(directory / record_file_name(peer), error);
+  const std::vector<std::filesystem::path> files(std::filesystem::directory_iterator(*archive, error), {});
+  for (const std::filesystem::path& file : files)
+    if (!error) std::filesystem::rename(file, directory / file.filename(), error);
+  if (!error) std::filesystem::remove(*archive, error);
+  if (error) return system_failure("cannot move the job's results back from", *archive, error.value());
+  return {};
+}
+
+}  // namespace
 
 Result<FinalModel> Worker::finish(const FinishOptions& options) {
   Result<FinalModel> model = run_final_phases(options);
@@ -114,6 +139,13 @@ Result<> Worker::leave() {
   if (status) life_->mark_left();
   reporter_->status().end_display();
   return status;
+}
+
+Result<> Worker::leave_unchanged() {
+  GOSSAMER_TRY(finish({.combines = false}));
+  GOSSAMER_TRY(leave());
+  if (!connection_->is_root() || output_dir().empty()) return {};
+  return restore_last_attempt(output_dir(), connection_->group().size());
 }
 
 Result<> Worker::leave_finished() {

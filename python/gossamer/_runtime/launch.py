@@ -11,13 +11,14 @@ import selectors
 import signal
 import socket
 import sys
+import tempfile
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, NoReturn, TypeVar
 
-from .._core import ErrorCode, exit_code
-from . import rng
+from .._core import ErrorCode, exit_code, temporary_key
+from . import clean_exit, rng, torch_ports
 from .errors import Error, PeerLostError
 from .forks import by_value, forks_suffice, in_new_interpreter
 from .peer import WorkerHandle, close_at_exit
@@ -70,8 +71,13 @@ def run_processes(function: Callable[[], T], peers: int) -> list[T]:
 
     pids: list[int] = []
     outcomes: dict[int, _Outcome] = {}
-    with reserve_port() as rendezvous, reserve_port() as store, selectors.DefaultSelector() as pipes:
-        environment = _peer_environment(peers, rendezvous.getsockname()[1], store.getsockname()[1])
+    with (
+        reserve_port() as rendezvous,
+        reserve_port() as store,
+        _key_variables() as key,
+        selectors.DefaultSelector() as pipes,
+    ):
+        environment = _peer_environment(peers, rendezvous.getsockname()[1], store.getsockname()[1]) | key
         try:
             for rank in range(peers):
                 output_reader, output_writer = os.pipe()
@@ -111,6 +117,19 @@ def _peer_environment(peers: int, rendezvous_port: int, store_port: int) -> dict
         "MASTER_PORT": str(store_port),
         **dict.fromkeys(["GOSSAMER_PEERS", "WORLD_SIZE", "LOCAL_WORLD_SIZE"], str(peers)),
     }
+
+
+@contextlib.contextmanager
+def _key_variables() -> Iterator[dict[str, str]]:
+    """Yields the variables that give the peers a temporary key, if there is no place for the user's."""
+    key = temporary_key()
+    if key is None:
+        yield {}
+        return
+    with tempfile.NamedTemporaryFile("w", prefix="gossamer-key-") as file:  # only this user can read it
+        file.write(key)
+        file.flush()
+        yield {"GOSSAMER_KEY_FILE": file.name}
 
 
 def _kill_groups(pids: list[int]) -> None:
@@ -287,13 +306,18 @@ def _run_child(
         torch = sys.modules.get("torch")
         if torch:
             torch.set_num_threads(1)  # OpenMP's thread pool does not survive a fork
+        torch_ports.confine()
         rng.branch(rank)  # forks would otherwise all draw the same batches
+        clean_exit.begin_function()
         try:
             result = serialize(_Outcome(_run_script(function)))
             close_at_exit()
+            clean_exit.end_function()
             status = 0
         except BaseException as error:
             close_at_exit(error)
+            if isinstance(error, SystemExit) and not error.code:
+                clean_exit.end_function()
             if isinstance(error, SystemExit) and error.code in (None, 0, _SAVED, _UNSAVED):
                 outcome = _Outcome(stopped=bool(error.code), saved=error.code == _SAVED)
             else:

@@ -4,12 +4,12 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from typing import TypeVar
+from typing import NoReturn, TypeVar
 
 from .._core import ErrorCode, StateSource, exit_code
-from . import rng
+from . import clean_exit, rng
 from .errors import ConfigError, Error, PeerLostError
-from .peer import StrPath, WorkerHandle
+from .peer import StrPath, WorkerHandle, logger
 from .signals import Place, StopSignalHandler
 
 _Item = TypeVar("_Item")
@@ -64,6 +64,7 @@ class ExplicitLoop:
         self._stepped: bool | None = None  # None outside of an iteration
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
         self._is_seeking = False
+        self._asks_to_resume = False  # if so, the script handles a finished job itself
         self._own_source = StateSource.NONE  # what resume() has found in the job's own directory
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
@@ -76,6 +77,7 @@ class ExplicitLoop:
         self._has_checkpoints = False  # of a loop that has begun
         self._installs_signals = False  # at the next step; until then, a signal loses no work
         peer.cleanup.callback(self._close_signals)
+        peer.cleanup.callback(clean_exit.end_job)
 
     def keep_weights_on_stop(self, directory: str, usage: str, remedy: str = "") -> None:
         """Makes a stop request save the weights if the loop has no checkpoints.
@@ -174,12 +176,13 @@ class ExplicitLoop:
 
         The job's own checkpoints take precedence over those that it only reads.
         """
+        self._asks_to_resume = True
         if not read_only:
             self._continues = True
             self._own_source = self._load(lambda: self._peer.resume(directory))
             return self._own_source
         self._check_source(directory)
-        source = self._continue_run()
+        source = self.continue_run()
         if source != StateSource.NONE:
             return source
         if self._own_source != StateSource.NONE and self._checkpointer.is_at_resumed_step:
@@ -196,7 +199,7 @@ class ExplicitLoop:
     def start_from(self, directory: StrPath) -> bool:
         """Implements ``start_from()``."""
         self._check_source(directory)
-        self._continue_run()
+        self.continue_run()
         path = os.fspath(directory)
         source = self._load(
             lambda: StateSource.WEIGHTS if self._checkpointer.start_from(path) else StateSource.NONE
@@ -205,7 +208,8 @@ class ExplicitLoop:
 
     def start_at(self, step: int) -> bool:
         """Implements ``start_at()``."""
-        self._continue_run()
+        self._asks_to_resume = True
+        self.continue_run()
         return self.continue_at(step)
 
     def continue_at(self, step: int) -> bool:
@@ -215,7 +219,7 @@ class ExplicitLoop:
         )
         return source == StateSource.AVERAGED
 
-    def _continue_run(self) -> StateSource:
+    def continue_run(self) -> StateSource:
         """Resumes from the output directory, unless the script has chosen where to save."""
         if not self._output_dir or self._checkpointer.directory or not self._continues:
             return StateSource.NONE
@@ -242,7 +246,7 @@ class ExplicitLoop:
     def start(self) -> None:
         """Continues the run, enables automatic checkpoints, and handles stop signals until leaving."""
         self.has_started = True
-        self._continue_run()
+        self.continue_run()
         if self._progress.rejoined:
             rng.branch(self._progress.steps)  # the script's setup may have seeded as it did for step 0
         self.set_total(None)
@@ -261,7 +265,8 @@ class ExplicitLoop:
 
     def between_steps(self) -> None:
         """Lets checkpoints, rejoins and stop requests take effect. A stop raises SystemExit."""
-        self._stepped = None
+        if self.in_iteration:  # the script has left it, but something still holds the iterator
+            self._leave_iteration()
         if not self._boundary():
             self._stop()
 
@@ -269,7 +274,7 @@ class ExplicitLoop:
         """The boundary of a loop that a framework saves. A stop calls ``save`` and raises SystemExit."""
         if not self._has_framework_loop:
             self._has_framework_loop = True
-            getattr(self._checkpointer, "let_framework_save", int)()
+            self._checkpointer.let_framework_save()
             self._signals.install()
         with self._peer.guard(recoverable=False):
             stops = self._checkpointer.agree_to_stop()
@@ -328,13 +333,36 @@ class ExplicitLoop:
         self._progress.set_loop_data(shared_samples, micro_batch_size, micro_batches, order)
 
     def end(self, completed: int, total: int, unit: str) -> None:
-        """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``."""
+        """Saves the checkpoint of a loop that has reached its total. Call it after ``between_steps()``.
+
+        Raises:
+            SystemExit: This is the last loop of a script whose job had already finished.
+            ConfigError: The same in a notebook, or in a function of ``launch()``.
+        """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
             with self._peer.guard(recoverable=False):
                 if self._barrier_at_end(completed > total):
                     self._checkpointer.end_loop(completed, total, unit)
                 else:
                     self._checkpointer.end_loop(0, 0, unit)
+            if self._checkpointer.repeats_finished_job and not self._asks_to_resume:
+                self._end_finished_job()
+
+    def _end_finished_job(self) -> NoReturn:
+        """Keeps the code after the loop from running again, because it would overwrite the job's results."""
+        is_first = self._peer.group.rank == self._peer.group.aggregator
+        message = (
+            f"the job in {self._output_dir} has already finished, at step {self.step}; load its result from "
+            f"{self._output_dir}/model.safetensors, raise the loop's total to extend it, or start anew with "
+            "another output directory or force=True (--force)"
+        )
+        with self._peer.guard(recoverable=False):
+            self._peer.leave("the job had already finished", unchanged=True)
+        if clean_exit.program() is not clean_exit.Program.SCRIPT:
+            raise ConfigError(message)
+        if is_first:
+            logger.warning("gossamer: the script ends at its last loop, because %s", message)
+        raise SystemExit(0)
 
     def confirm_iteration(self) -> bool:
         """Returns False if this peer has joined late, and has to follow the members out of their loop."""
@@ -379,9 +407,12 @@ class ExplicitLoop:
             self._progress.end_iteration()
         finally:
             if self._iteration is iteration:
-                self._stepped = None
-                with contextlib.suppress(Error):  # the iteration may have ended the run
-                    self._progress.abandon_iteration()
+                self._leave_iteration()
+
+    def _leave_iteration(self) -> None:
+        self._stepped = None
+        with contextlib.suppress(Error):  # the iteration may have ended the run
+            self._progress.abandon_iteration()
 
     def count_step(self) -> None:
         """Call before ``Worker.step()``. Raises ConfigError if the step lacks a boundary that it needs."""

@@ -1,6 +1,7 @@
-"""Turns a job scheduler's termination signals into a request to checkpoint and stop."""
+"""Turns Ctrl-C and a job scheduler's termination signals into a request to checkpoint and stop."""
 
 import enum
+import logging
 import multiprocessing
 import multiprocessing.util
 import os
@@ -13,7 +14,10 @@ from types import FrameType
 
 from .._core import StopPolicy, accept_signal_only_from
 
+logger = logging.getLogger("gossamer")
+
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP}
+_HANDLED_SIGNALS = STOP_SIGNALS | {signal.SIGINT}
 _PEER_PID = "_GOSSAMER_PEER_PID"
 _POLL_INTERVAL_S = 0.02
 
@@ -67,9 +71,11 @@ class StopSignalHandler:
         """Handles the stop signals that the application neither handles nor ignores."""
         if threading.current_thread() is not threading.main_thread():
             return
-        for number in STOP_SIGNALS:
+        for number in _HANDLED_SIGNALS:
             handler = signal.getsignal(number)
-            if handler is signal.SIG_DFL or isinstance(handler, StopSignalHandler):
+            if number == signal.SIGINT and hasattr(sys, "ps1"):
+                continue  # a notebook loses nothing when a cell is interrupted
+            if handler is _default_handler(number) or isinstance(handler, StopSignalHandler):
                 signal.signal(number, self)
 
     def close(self, stopping: bool) -> None:
@@ -78,9 +84,9 @@ class StopSignalHandler:
         self._done.set()
         if stopping or threading.current_thread() is not threading.main_thread():
             return
-        for number in STOP_SIGNALS:
+        for number in _HANDLED_SIGNALS:
             if signal.getsignal(number) is self:
-                signal.signal(number, signal.SIG_DFL)
+                signal.signal(number, _default_handler(number))
 
     def note_signal(self, number: int) -> None:
         """Requests the stop, and begins the grace period. A framework's own handler may call it too."""
@@ -100,9 +106,11 @@ class StopSignalHandler:
                 self._interrupt()
             return
         if self._policy.should_exit_now(number):
-            signal.signal(number, signal.SIG_DFL)
+            signal.signal(number, _default_handler(number))
             signal.raise_signal(number)
         self.note_signal(number)
+        if number == signal.SIGINT:
+            logger.warning("gossamer: saving and stopping; press Ctrl-C again to abort")
 
     def _signal_when_overdue(self) -> None:
         """Signals the main thread once the stop is overdue, because nothing else can interrupt it."""
@@ -110,12 +118,16 @@ class StopSignalHandler:
         assert main is not None
         self._done.wait(self._delay_s)
         while not self._done.wait(_POLL_INTERVAL_S):
-            handled = [number for number in STOP_SIGNALS if signal.getsignal(number) is self]
+            handled = [number for number in _HANDLED_SIGNALS if signal.getsignal(number) is self]
             if self._expects_own_signal or not handled:
                 continue
             if self._can_interrupt(_place_of(sys._current_frames().get(main))):
                 self._expects_own_signal = True
                 signal.pthread_kill(main, handled[0])
+
+
+def _default_handler(number: int) -> Callable[[int, FrameType | None], object] | signal.Handlers:
+    return signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
 
 
 def _place_of(frame: FrameType | None) -> Place:
@@ -154,16 +166,16 @@ def _protect_worker(_: object) -> None:
         return
 
     def filter_signals() -> None:
-        for number in STOP_SIGNALS:
+        for number in _HANDLED_SIGNALS:
             accept_signal_only_from(peer_pid, number)  # Process.terminate() must still work
 
     def exit_with_parent() -> None:  # which may have died of a signal that this process ignored
         parent.join()
         os._exit(0)
 
-    for number in STOP_SIGNALS:
+    for number in _HANDLED_SIGNALS:
         if isinstance(signal.getsignal(number), StopSignalHandler):
-            signal.signal(number, signal.SIG_DFL)
+            signal.signal(number, _default_handler(number))
     filter_signals()
     threading.Thread(target=exit_with_parent, daemon=True).start()
     # A DataLoader worker is about to replace the handler of SIGTERM, and has no hook that runs after that.

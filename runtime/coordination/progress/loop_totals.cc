@@ -9,6 +9,8 @@ namespace gossamer {
 bool LoopTotals::continues(std::uint64_t completed, std::uint64_t total, std::string_view unit,
                            bool has_stepped) {
   const std::string key(unit);
+  latest_loop_ = {total, key};
+  repeats_finished_loop_ = !has_stepped && is_finished_loop(completed);
   std::uint64_t& unreached = unreached_[key];
   if (completed >= total) {
     if (total >= unreached) unreached = 0;
@@ -17,8 +19,17 @@ bool LoopTotals::continues(std::uint64_t completed, std::uint64_t total, std::st
   if (!has_stepped && total <= early_ends_[key]) return false;
   // An unlimited total could not be raised to extend the run, so leaving such a loop is not an early end.
   if (total < INT64_MAX) unreached = std::max(unreached, total);
+  repeats_finished_loop_ = false;
   in_loop_ = true;
   return true;
+}
+
+// Earlier loops of the script have reached their totals. The total of one that was left early may have been
+// lowered since.
+bool LoopTotals::is_finished_loop(std::uint64_t completed) const {
+  if (!finished_loop_ || finished_loop_->unit != latest_loop_.unit) return false;
+  if (latest_loop_.total == finished_loop_->total) return completed <= latest_loop_.total;
+  return completed < latest_loop_.total && latest_loop_.total < finished_loop_->total;
 }
 
 void LoopTotals::end(std::uint64_t completed, std::uint64_t total, std::string_view unit,

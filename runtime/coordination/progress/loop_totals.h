@@ -26,7 +26,13 @@ namespace gossamer {
 class LoopTotals {
  public:
   using TotalsByUnit = std::map<std::string, std::uint64_t>;
+  struct Loop {
+    std::uint64_t total = 0;
+    std::string unit;
+  };
 
+  // Sets the last loop of the resumed job, if that job has finished; see clean_exit.h.
+  void set_finished_loop(Loop loop) { finished_loop_ = std::move(loop); }
   // Sets the largest totals of the loops that the resumed job had left early before it finished.
   void set_early_ends(TotalsByUnit totals) { early_ends_ = std::move(totals); }
   // Sets whether this peer's own loops must reach the resumed step. They need not if that may be the step of
@@ -51,6 +57,11 @@ class LoopTotals {
   // Whether the latest end() was at `own_step`.
   bool ended_at(std::uint64_t own_step) const { return end_step_ == own_step; }
 
+  // The loop of the latest continues().
+  const Loop& latest_loop() const { return latest_loop_; }
+  // Whether that is the last loop of a finished job, and has no further iteration.
+  bool repeats_finished_loop() const { return repeats_finished_loop_; }
+
   // Call after the last loop, because a later one may have a larger total. Errors: invalid_argument if the
   // resumed step was beyond the total of that loop.
   Result<> check_total() const { return total_check_; }
@@ -60,8 +71,13 @@ class LoopTotals {
   std::string early_end_record(std::string_view run_id) const;
 
  private:
+  bool is_finished_loop(std::uint64_t completed) const;
+
   TotalsByUnit unreached_;   // the largest total of a loop that this job has entered, but not completed
   TotalsByUnit early_ends_;  // the same for the finished job that this one resumes
+  Loop latest_loop_;
+  std::optional<Loop> finished_loop_;
+  bool repeats_finished_loop_ = false;
   bool in_loop_ = false;
   std::optional<std::uint64_t> end_step_;
   bool checks_total_ = false;

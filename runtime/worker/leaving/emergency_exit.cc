@@ -60,9 +60,10 @@ Result<> EmergencyExit::write_weights(const std::string& path) const {
 // The names are unique, because the next job starts over, and may be stopped with worse weights.
 void EmergencyExit::save_weights() {
   const bool has_checkpoints = directory_.enabled() && stop_.saver() == Saver::runtime;
+  const bool is_in_checkpoint = has_checkpoints && !(keeps_weights_on_abort_ && saver_.has_unsaved_steps());
   const bool is_unsaved = life_.has_stepped() && life_.stage() < PeerStage::saved && !saver_.saved_for_exit();
   const bool writes = env_.node.is_leader() || env_.node.sharded;
-  if (!weights_on_stop_ || has_checkpoints || !is_unsaved || !writes || !saver_.has_valid_state()) return;
+  if (!weights_on_stop_ || is_in_checkpoint || !is_unsaved || !writes || !saver_.has_valid_state()) return;
 
   const WeightsOnStop& weights = *weights_on_stop_;
   const Manifest now = saver_.describe_run();
@@ -79,11 +80,10 @@ void EmergencyExit::save_weights() {
     if (const Result<> written = write_weights(path); !written)
       return env_.log.warn("cannot save the weights: {}", written.error().message);
   }
-  env_.log.warn(
-      "stopped at step {}, and saved this peer's weights in {}\n"
-      "to use them, {}\n"
-      "for full checkpoints, from which a job resumes, {}",
-      now.step, path, usage, weights.remedy);
+  const std::string advice =
+      has_checkpoints ? "" : "\nfor full checkpoints, from which a job resumes, " + weights.remedy;
+  env_.log.warn("stopped at step {}, and saved this peer's weights in {}\nto use them, {}{}", now.step, path,
+                usage, advice);
 }
 
 Error EmergencyExit::abort(const Error& cause) {
@@ -109,8 +109,10 @@ Error EmergencyExit::abort(const Error& cause) {
   const bool needs_common_checkpoint = is_custom(env_.config) && !life_.finished();
   if (saves_after(error) && !needs_common_checkpoint) saver_.save_emergency();
   // Whatever has failed during a stop, such as a collective of another library, the weights are worth
-  // keeping.
-  if (life_.stop_requested() || stop_.is_alone() || is_out_of_step()) save_weights();
+  // keeping. They are also intact if another peer has left, as one does whose script ends without finish().
+  const bool is_stopping = life_.stop_requested() || stop_.is_alone();
+  const bool has_lost_peer = is_secondary_failure(error.code) && !connection_.group().ended_by_divergence();
+  if (is_stopping || has_lost_peer || is_out_of_step() || keeps_weights_on_abort_) save_weights();
   if (error.code == Errc::interrupted && life_.stage() != PeerStage::left) departure_.report_saved_stop();
 
   // The members count the failures of their program. Those of another job's program must not add to that.

@@ -35,6 +35,7 @@ class EmergencyExit {
   Error abort(const Error& cause);
   bool is_out_of_step() const;
   void keep_weights_on_stop(WeightsOnStop weights) { weights_on_stop_ = std::move(weights); }
+  void keep_weights_on_abort() { keeps_weights_on_abort_ = true; }
 
   bool keeps_weights_on_stop() const { return weights_on_stop_.has_value(); }
 
@@ -56,6 +57,7 @@ class EmergencyExit {
   Departure& departure_;
 
   std::optional<WeightsOnStop> weights_on_stop_;
+  bool keeps_weights_on_abort_ = false;
 };
 
 }  // namespace gossamer

@@ -1,0 +1,60 @@
+"""Records that a job has finished, which it has once all its processes have exited cleanly.
+
+The runtime writes a process's record when it exits with code 0; see runtime/storage/clean_exit.h. This module
+covers the programs that end in another way: a notebook, and a function in a process of ``launch()``.
+"""
+
+import enum
+import os
+import sys
+
+from .. import _core
+
+
+class Program(enum.Enum):
+    """What this process runs."""
+
+    SCRIPT = enum.auto()
+    NOTEBOOK = enum.auto()  # or another interactive session, whose process outlives the job
+    FUNCTION = enum.auto()  # its caller expects a value
+
+
+_runs_function = False
+
+
+def program() -> Program:
+    if _runs_function:
+        return Program.FUNCTION
+    return Program.SCRIPT if hasattr(sys.modules["__main__"], "__file__") else Program.NOTEBOOK
+
+
+def begin_function() -> None:
+    """Declares that this process runs one function, and calls ``end_function()`` if that returns."""
+    global _runs_function
+    _runs_function = True
+
+
+def end_function() -> None:
+    _core.record_clean_exit_now()
+
+
+def end_job() -> None:
+    """Call when this process has left its job. A notebook's job has then finished."""
+    if program() is Program.NOTEBOOK:
+        _core.record_clean_exit_now()
+
+
+def record_at_clean_exit(directory: str | os.PathLike[str], process: int, processes: int) -> None:
+    """For a framework with its own checkpoints. Each process calls it when the loop has ended."""
+    _core.record_at_clean_exit(os.fspath(directory), process, processes)
+    end_job()
+
+
+def has_job_finished(directory: str | os.PathLike[str]) -> bool:
+    """Returns whether all processes that have called ``record_at_clean_exit()`` have exited cleanly."""
+    return _core.has_job_finished(os.fspath(directory))
+
+
+def forget_clean_exits(directory: str | os.PathLike[str]) -> None:
+    """Call before a later job trains in ``directory``."""
+    _core.forget_clean_exits(os.fspath(directory))

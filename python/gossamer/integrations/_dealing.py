@@ -56,9 +56,6 @@ def reject_split_batches(gossip: FrameworkGossip, accelerator: Accelerator) -> N
         )
 
 
-warn_about_split_batches = reject_split_batches
-
-
 def prepare_own_pace(loader: Any) -> None:
     """Collective: lets each process read a loader without the others, or raises ConfigError."""
     reject_dispatcher(loader)

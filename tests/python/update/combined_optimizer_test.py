@@ -1,8 +1,8 @@
-"""The warning about an unknown optimizer shows a call that describes one class with Muon and AdamW."""
+"""The error about an unknown optimizer shows a call that describes one class with Muon and AdamW."""
 
 import re
-import warnings
 
+import pytest
 import torch
 from helpers.training import flat, join, mlp
 from launching import launch
@@ -29,35 +29,36 @@ def update(optimizer):
 
 
 def test_suggested_call_treats_each_group_like_an_optimizer_of_its_own():
-    def run():
+    def run(message):
         names = "Combined", "Muon", "AdamW"
         combined, muon, adamw = (type(name, (torch.optim.Optimizer,), {"step": update}) for name in names)
         common = {"adaptive": True, "weight_decay": "decoupled"}
         gossamer.register_optimizer(muon, momentum="momentum", **common)
         gossamer.register_optimizer(adamw, second_moment="betas", epsilon="eps", **common)
 
-        def result(create):
+        def result(create, lr_scale="auto"):
             model = mlp()
             matrices = {"params": [model[0].weight, model[2].weight], **MUON}
             others = {"params": [model[0].bias, model[2].bias], **ADAMW}
             optimizers = create(matrices, others)
-            gossip = join(model, optimizers, "d-psgd", lr_scale="auto")
-            with warnings.catch_warnings(record=True) as caught, gossip:
-                warnings.simplefilter("always")
+            with join(model, optimizers, "d-psgd", lr_scale=lr_scale) as gossip:
                 torch.manual_seed(gossip.rank)
                 for inputs in torch.randn(30, 4, 6):
                     model.zero_grad()
                     model(inputs).square().mean().backward()
                     for optimizer in optimizers:
                         optimizer.step()
-            return flat(model), "\n".join(str(warning.message) for warning in caught)
+            return flat(model)
 
-        expected, _ = result(lambda matrices, others: [muon([matrices], {}), adamw([others], {})])
-        unknown, warning = result(lambda *groups: [combined(groups, {})])
-        call = re.search(r"gossamer\.register_optimizer\(Combined.*\)", warning)[0]
+        if message is None:
+            result(lambda *groups: [combined(groups, {})])
+        expected = result(lambda matrices, others: [muon([matrices], {}), adamw([others], {})])
+        unknown = result(lambda *groups: [combined(groups, {})], lr_scale=1)
+        call = re.search(r"gossamer\.register_optimizer\(Combined.*\)", message)[0]
         exec(call, {"gossamer": gossamer, "Combined": combined})
-        described, warning = result(lambda *groups: [combined(groups, {})])
-        assert "not a known" not in warning and not torch.allclose(unknown, expected, atol=1e-3)
-        torch.testing.assert_close(described, expected)
+        assert not torch.allclose(unknown, expected, atol=1e-3)
+        torch.testing.assert_close(result(lambda *groups: [combined(groups, {})]), expected)
 
-    launch(run, 2)
+    with pytest.raises(gossamer.ConfigError, match="Combined is not a known optimizer") as refusal:
+        launch(run, 2, None)
+    launch(run, 2, str(refusal.value))

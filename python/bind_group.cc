@@ -106,16 +106,21 @@ void bind_byte_collectives(nb::class_<PythonGroup>& type) {
       "data"_a.noconvert(), "root"_a, "Collective: overwrites an array of bytes with that of ``root``.");
   type.def(
       "all_gather",
-      [](PythonGroup& self, const nb::bytes& data, bool omits_repeats) {
+      [](PythonGroup& self, const nb::bytes& data, bool omits_repeats, bool of_script) {
         const std::string_view own(data.c_str(), data.size());
-        const auto gathered = self.call([&](Group& group) { return group.all_gather(own, omits_repeats); });
+        SmallValues small = SmallValues::uncounted;
+        if (of_script)
+          small = self.owner.simulated_host() ? SmallValues::on_data_plane : SmallValues::counted;
+        const auto gathered =
+            self.call([&](Group& group) { return group.all_gather(own, omits_repeats, small); });
         std::vector<nb::bytes> result;
         for (const std::string& bytes : gathered) result.push_back(to_bytes(bytes));
         return result;
       },
-      "data"_a, "omits_repeats"_a = false,
+      "data"_a, "omits_repeats"_a = false, "of_script"_a = false,
       "Collective: returns every peer's data by rank. The entries of absent peers are empty.\n\n"
-      "With ``omits_repeats``, so may be those that a lower rank has too.");
+      "With ``omits_repeats``, so may be those that a lower rank has too. Data ``of_script`` counts as "
+      "traffic however small it is.");
   type.def(
       "send_receive",
       [](PythonGroup& self, const nb::bytes& data, const std::vector<PeerId>& send_to,

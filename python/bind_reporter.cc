@@ -85,6 +85,9 @@ void bind_reporter(nb::module_& module) {
         self.owner.call([&](Worker& worker) { return worker.record(lr); });
       },
       "lr"_a, "Makes the metrics record of the last step from the current model.");
+  type.def(
+      "update_costs", [](PythonReporter& self) { self.owner.worker().update_recorded_costs(); },
+      "Adds the time and the traffic since the last step to its record.");
   type.def("stats", &PythonReporter::stats, "Returns this peer's counters, without its evaluations.");
   type.def(
       "seconds",
@@ -102,6 +105,12 @@ void bind_reporter(nb::module_& module) {
         return self.owner.call([&](Worker& worker) { return worker.evaluator().begin(attendance); });
       },
       "attendance"_a, "Stops the clock of the metrics. Returns whether all peers attend.");
+  type.def(
+      "before_collective",
+      [](PythonReporter& self) {
+        self.owner.call([](Worker& worker) { return worker.evaluator().before_collective(); });
+      },
+      "Collective during an evaluation: attributes further traffic to it. Otherwise it does nothing.");
   type.def(
       "end_evaluation",
       [](PythonReporter& self, bool wait) {

@@ -93,10 +93,14 @@ Result<std::string> hashes_are_equal(const Collectives::Contributions& statuses)
   return encode_condition(hashes.size() <= 1);
 }
 
+bool has_large_value(const wire::GatheredValues& table) {
+  return std::ranges::any_of(table.entries(),
+                             [](const auto& entry) { return entry.size() > kInlineSizeMax; });
+}
+
 // Keeps the first entry of each value. Large values are not in the table, and all peers help to pass them on.
 void remove_repeated_values(wire::GatheredValues& table) {
-  const auto is_large = [](const auto& entry) { return entry.size() > kInlineSizeMax; };
-  if (std::ranges::any_of(table.entries(), is_large)) return;
+  if (has_large_value(table)) return;
   std::set<std::string_view> seen;
   wire::GatheredValues distinct;
   for (const wire::GatheredValues::Entry& entry : table.entries())
@@ -414,9 +418,30 @@ Result<std::string> Collectives::plan_gather(const Contributions& values, bool o
   if (view.broken.empty()) {
     const Channels& channels = data_.transport();
     const std::size_t senders = kMailboxBytesPerStep / (channels.window() * channels.payload_size_max());
-    all.set_radix(static_cast<std::uint32_t>(std::clamp<std::size_t>(senders + 1, 2, kMaxRadix)));
+    const std::size_t largest = has_large_value(all) ? kMaxRadix : 2;  // the latter sends the fewest messages
+    all.set_radix(static_cast<std::uint32_t>(std::clamp<std::size_t>(senders + 1, 2, largest)));
   }
   return all.SerializeAsString();
+}
+
+// Sends this peer's entry to the coordinator, and returns the result of its plan_gather().
+Result<std::string> Collectives::exchange_gather_plan(const std::string& own, bool omits_repeats,
+                                                      SmallValues small) {
+  std::size_t copies_sent = 0;
+  std::optional<std::size_t> collected;  // the bytes of the other entries, on the coordinator
+  const auto make_plan = [&](const Contributions& values) {
+    collected = 0;
+    for (const auto& [peer, value] : values)
+      if (peer != peers_.rank()) *collected += value.size();
+    copies_sent = values.size() - 1;
+    return plan_gather(values, omits_repeats);
+  };
+  GOSSAMER_TRY_ASSIGN(std::string plan, all_reduce(own, make_plan));
+  if (small == SmallValues::counted) {
+    counted_bytes_sent_ += collected ? copies_sent * plan.size() : own.size();
+    counted_bytes_received_ += collected.value_or(plan.size());
+  }
+  return plan;
 }
 
 // The all-gather of Bruck et al., "Efficient Algorithms for All-to-All Communications in Multiport
@@ -472,14 +497,16 @@ Result<bool> Collectives::disseminate(const std::vector<PeerId>& ranks, const Tr
   return true;
 }
 
-Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes, bool omits_repeats) {
+Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes, bool omits_repeats,
+                                                         SmallValues small) {
+  const std::size_t inline_size_max = small == SmallValues::on_data_plane ? 0 : kInlineSizeMax;
   wire::GatheredValues own;
   wire::GatheredValues::Entry& own_entry = *own.add_entries();
   own_entry.set_rank(peers_.rank());
   own_entry.set_size(bytes.size());
-  if (bytes.size() <= kInlineSizeMax) own_entry.set_value(std::string(bytes));
-  const auto make_plan = [&](const Contributions& values) { return plan_gather(values, omits_repeats); };
-  GOSSAMER_TRY_ASSIGN(const std::string result, all_reduce(own.SerializeAsString(), make_plan));
+  if (bytes.size() <= inline_size_max) own_entry.set_value(std::string(bytes));
+  GOSSAMER_TRY_ASSIGN(const std::string result,
+                      exchange_gather_plan(own.SerializeAsString(), omits_repeats, small));
   const auto table = parse_message<wire::GatheredValues>(result);
   if (!table || table->radix() == 1) return malformed_result();
   const auto is_own = [&](const wire::GatheredValues::Entry& entry) { return entry.rank() == peers_.rank(); };
@@ -501,7 +528,7 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes,
       return malformed_result();
     ranks.push_back(peer);
     std::string& value = gathered[peer];
-    if (entry.size() <= kInlineSizeMax) {
+    if (entry.size() <= inline_size_max) {
       if (entry.value().size() != entry.size()) return malformed_contribution(peer);
       value = entry.value();
       large_values.emplace_back();

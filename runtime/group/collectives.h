@@ -10,6 +10,7 @@
 // them from the training thread, without the engine's lock.
 #pragma once
 
+#include <atomic>
 #include <functional>
 #include <map>
 #include <string>
@@ -17,6 +18,7 @@
 
 #include "base/message.h"
 #include "gossip/collectives/transfers.h"
+#include "runtime/group/small_values.h"
 #include "runtime/group/wait_loop.h"
 
 namespace gossamer {
@@ -40,7 +42,8 @@ class Collectives {
   // See the Group and ExchangeSession methods of the same names.
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
-  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false);
+  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false,
+                                              SmallValues small = SmallValues::uncounted);
   Result<> average(std::span<const float> input, std::span<float> mean);
   // Like average(), with at most the bytes of an fp32 all-reduce, unless the vector is too small for that to
   // matter. All peers must pass `means`, or none.
@@ -84,6 +87,10 @@ class Collectives {
     return messages;
   }
 
+  // The traffic of SmallValues::counted so far. Any thread may call these.
+  std::uint64_t counted_bytes_sent() const { return counted_bytes_sent_; }
+  std::uint64_t counted_bytes_received() const { return counted_bytes_received_; }
+
   // Whether `condition` is true on at least one peer.
   Result<bool> any(bool condition);
   // Whether the buffers of all peers have the same hash. Peers that pass no buffers are left out.
@@ -112,6 +119,7 @@ class Collectives {
   Result<std::string> plan_broadcast(const Contributions& statuses, PeerId root) const;
   Result<bool> relay(const Transfers::Buffers& buffers, const std::vector<PeerId>& chain, std::uint32_t view);
   Result<std::string> plan_gather(const Contributions& values, bool omits_repeats) const;
+  Result<std::string> exchange_gather_plan(const std::string& own, bool omits_repeats, SmallValues small);
   Result<bool> disseminate(const std::vector<PeerId>& ranks, const Transfers::Buffers& values,
                            std::size_t radix, std::uint32_t view);
   void receive_into(Engine& engine, PeerId from, Transfers::Tag tag, const Transfers::Buffers& buffers);
@@ -133,6 +141,8 @@ class Collectives {
   Round ring_calls_ = 0;
   Round speculated_ = 0;
   CallId send_receive_id_;
+  std::atomic<std::uint64_t> counted_bytes_sent_ = 0;
+  std::atomic<std::uint64_t> counted_bytes_received_ = 0;
 };
 
 }  // namespace gossamer

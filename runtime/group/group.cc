@@ -117,11 +117,14 @@ Result<> Group::broadcast(std::span<std::byte> bytes, PeerId root) {
   return fail(Errc::not_found, fmt::format("{} failed: {}", calls_.name(), status.error().message));
 }
 
-Result<std::vector<std::string>> Group::all_gather(std::string_view bytes, bool omits_repeats) {
+Result<std::vector<std::string>> Group::all_gather(std::string_view bytes, bool omits_repeats,
+                                                   SmallValues small) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_collective("all_gather()"));
-  const CallChecker::Scope call(calls_, omits_repeats ? "all_gather() of distinct values" : "all_gather()");
-  auto gathered = collectives_.all_gather(bytes, omits_repeats);
+  const char* name = small == SmallValues::uncounted ? "all_gather()" : "all_gather() of the script's values";
+  if (omits_repeats) name = "all_gather() of distinct values";
+  const CallChecker::Scope call(calls_, name);
+  auto gathered = collectives_.all_gather(bytes, omits_repeats, small);
   if (!is_isolated(gathered)) return gathered;
   std::vector<std::string> own(size());
   own[rank()] = bytes;

@@ -44,6 +44,7 @@
 #include "runtime/group/data_plane/session_options.h"
 #include "runtime/group/data_plane/transfer_tracker.h"
 #include "runtime/group/protocol_driver.h"
+#include "runtime/group/small_values.h"
 
 namespace gossamer {
 
@@ -137,7 +138,9 @@ class Group {
   //
   // With `omits_repeats`, which all peers must pass or none, an entry may also be empty because a lower rank
   // has the same bytes. Where most peers agree, each then receives few entries, however many peers there are.
-  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false);
+  // That requires the default of `small`, which must also be the same on all peers.
+  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false,
+                                              SmallValues small = SmallValues::uncounted);
 
   // Holds an Errc::evicted error once a collective has found that this peer was evicted during training, or
   // isolate() has been called. It is never cleared. Such a collective succeeds without the other peers,

@@ -513,8 +513,8 @@ Result<> ExchangeSession::average_statistic(Vector own, Vector mean) {
 SessionStats ExchangeSession::stats() const {
   SessionStats stats = data_->stats();
   const Messenger::Bytes samples = messenger_->bytes(Group::application_topic(kTrainingTopic));
-  stats.bytes_sent += samples.sent;
-  stats.bytes_received += samples.received;
+  stats.bytes_sent += samples.sent + collectives_->counted_bytes_sent();
+  stats.bytes_received += samples.received + collectives_->counted_bytes_received();
   const Messenger::Bytes messages = messenger_->all_bytes();
   stats.all_bytes_sent += messages.sent;
   stats.all_bytes_received += messages.received;

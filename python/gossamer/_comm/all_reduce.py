@@ -12,8 +12,8 @@ from .forms import receive
 from .serialization import dumps
 from .tensors import CHUNK_SIZE, local
 
-# Smaller tensors are gathered on the control plane, which has a lower latency than a ring.
-_RING_MIN_SIZE = 1024
+# Smaller tensors are gathered. That has a lower latency than a ring, whose headers would outweigh the values.
+_RING_MIN_SIZE = 64
 
 # Combines the rows of a tensor.
 _Reduction = Callable[[Tensor, int], Tensor]
@@ -29,6 +29,8 @@ def all_reduce(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
     if op not in _REDUCTIONS:
         raise ConfigError(f"op must be one of {', '.join(_REDUCTIONS)}, got {op!r}")
     is_large = tensor.numel() >= _RING_MIN_SIZE
+    if is_large:
+        _require_same_shape(list(comm.all_gather(tuple(tensor.shape), omits_repeats=True).values()))
     if is_large and op == "mean" and tensor.dtype == torch.float32:
         return comm.average(tensor)
     if op == "mean" and not (tensor.is_floating_point() or tensor.is_complex()):
@@ -36,7 +38,7 @@ def all_reduce(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
     # A ring cannot survive the loss of a member.
     if is_large and not comm.run.elastic:
         return _reduce_in_ring(comm, local(tensor), op)
-    values = list(comm.all_gather(tensor).values())
+    values = list(comm.all_gather(tensor, of_script=True).values())
     _require_same_shape([tuple(value.shape) for value in values])
     result: Tensor = _REDUCTIONS[op](torch.stack(values).to(tensor.device), 0)
     return result
@@ -44,7 +46,6 @@ def all_reduce(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
 
 def _reduce_in_ring(comm: Communicator, tensor: Tensor, op: str) -> Tensor:
     """Sends about twice the tensor per peer, whatever their number, and rounds no integer."""
-    _require_same_shape(list(comm.all_gather(tuple(tensor.shape)).values()))
     reduction = _REDUCTIONS["sum" if op == "mean" else op]
     result_dtype = reduction(tensor.new_zeros(1), 0).dtype  # a sum promotes small integers
     result = torch.empty(tensor.shape, dtype=result_dtype, device=tensor.device)

@@ -23,6 +23,7 @@ from .._core import (
     StateSource,
     TensorRole,
     UpdateRule,
+    Worker,
     check_json_depth,
 )
 from . import rng
@@ -269,16 +270,24 @@ class Session:
     def average(self, array: Array) -> Array:
         """Returns the mean of ``array`` over all peers, which must call this after the same step."""
         mean = numpy.empty_like(_check_array(array))
-        with self._peer.guard():
+        with self._collective():
             self._peer.progress.note_collective()
             self._peer.group.average(array, mean)
         return mean
 
     def barrier(self) -> None:
         """Blocks until all peers have called it."""
-        with self._peer.guard():
+        with self._collective():
             self._peer.progress.note_collective()
             self._peer.group.barrier()
+
+    @contextlib.contextmanager
+    def _collective(self) -> Iterator[Worker]:
+        """Adds the cost of the block's messages to the record of the step that they follow, if any."""
+        with self._peer.guard() as worker:
+            yield worker
+            if self._loop.has_stepped or not self._loop.in_iteration:
+                self._peer.reporter.update_costs()
 
     def set_topology(self, topology: Any) -> None:
         """Uses another graph from the next round on. See ``Gossip.set_topology()``.
@@ -286,7 +295,7 @@ class Session:
         It may apply the last exchange to the model that was last passed to the session.
         """
         graph = to_native(topology, self.world_size)
-        with self._peer.guard() as worker:
+        with self._collective() as worker:
             worker.check_model()
             self._peer.exchange.set_topology(graph)
 
@@ -302,7 +311,7 @@ class Session:
 
     def links(self) -> Links:
         """Measures the latency and throughput between all pairs of peers. See ``Gossip.links()``."""
-        with self._peer.guard():
+        with self._collective():
             return measure_links(self._peer.group)
 
     @property
@@ -331,6 +340,8 @@ class Session:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None and self._peer.active:
+            self._peer.worker.keep_weights_on_abort()
         self._peer.abort(error or ConfigError("the `with` block ended without finish(model)"))
 
 

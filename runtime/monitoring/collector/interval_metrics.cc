@@ -109,6 +109,18 @@ void IntervalMetrics::open_record(std::uint64_t step, double learning_rate) {
   if (!options_.defer_records) close_record();
 }
 
+void IntervalMetrics::update_costs() {
+  IntervalRecord* record = open_ ? &open_->record : nullptr;
+  if (const auto extra = extra_records_.find(step_); !record && extra != extra_records_.end())
+    record = &extra->second;
+  if (!record) return;
+  if (const std::optional<IntervalRecord> now = read_counters_(record->step)) {
+    record->seconds = now->seconds;
+    record->bytes_sent = now->bytes_sent;
+    record->bytes_received = now->bytes_received;
+  }
+}
+
 // Replaces the values of a scalar that was logged throughout the interval with one value at its last step.
 void IntervalMetrics::average_if_frequent(std::string_view name, ValuesByStep& values) const {
   const std::uint64_t last_step = open_->record.step;

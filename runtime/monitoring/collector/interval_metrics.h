@@ -71,6 +71,9 @@ class IntervalMetrics {
   std::uint64_t last_record_step() const { return interval_start_.step; }
   // Replaces the open record, if there is one. REQUIRES: the counters are available.
   void open_record(std::uint64_t step, double learning_rate);
+  // Reads the time and the traffic again for the record of the current step, if it has one that is not
+  // closed.
+  void update_costs();
   // Does nothing if no record is open.
   void close_record();
   // Completes the oldest record that lacks a sketch. REQUIRES: there is one.

@@ -48,6 +48,12 @@ class MetricsLogger {
   // REQUIRES: a session is attached.
   void record(std::uint64_t step, double learning_rate);
 
+  // Adds the time and the traffic since the end of the current step to its record. Call it after the script
+  // has communicated on behalf of that step. Does nothing during an evaluation, or after training.
+  void update_costs() {
+    if (!counters_.evaluating() && !totals_.stopped()) intervals_.update_costs();
+  }
+
   // Adds `sketch` to the oldest record that has none. A sketch is a small random projection of the model,
   // from which the aggregator estimates the distance between the peers' models. Call it once for each
   // record(), because a record without a sketch also holds back all later records.

@@ -70,6 +70,7 @@ class TrainingCounters {
   // Resumes counting, and returns what was left out. REQUIRES: evaluating(), and a session is attached.
   EvaluationCost end_evaluation();
   bool evaluating() const { return evaluation_.has_value(); }
+  bool has_evaluation_traffic() const { return evaluation_ && evaluation_->has_traffic; }
 
   // Calls `work`, whose duration counts neither as training nor as waiting, and returns its result.
   Result<> untimed(const std::function<Result<>()>& work);

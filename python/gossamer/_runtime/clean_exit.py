@@ -9,6 +9,7 @@ import os
 import sys
 
 from .. import _core
+from .peer import WorkerHandle
 
 
 class Program(enum.Enum):
@@ -19,23 +20,16 @@ class Program(enum.Enum):
     FUNCTION = enum.auto()  # its caller expects a value
 
 
-_runs_function = False
-
-
 def program() -> Program:
-    if _runs_function:
+    if WorkerHandle.launched:
         return Program.FUNCTION
     return Program.SCRIPT if hasattr(sys.modules["__main__"], "__file__") else Program.NOTEBOOK
 
 
-def begin_function() -> None:
-    """Declares that this process runs one function, and calls ``end_function()`` if that returns."""
-    global _runs_function
-    _runs_function = True
-
-
 def end_function() -> None:
-    _core.record_clean_exit_now()
+    """Call when a forked process has succeeded. If it belongs to ``launch()``, its job has then finished."""
+    if program() is Program.FUNCTION:
+        _core.record_clean_exit_now()
 
 
 def end_job() -> None:

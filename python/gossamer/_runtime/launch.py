@@ -308,7 +308,6 @@ def _run_child(
             torch.set_num_threads(1)  # OpenMP's thread pool does not survive a fork
         torch_ports.confine()
         rng.branch(rank)  # forks would otherwise all draw the same batches
-        clean_exit.begin_function()
         try:
             result = serialize(_Outcome(_run_script(function)))
             close_at_exit()

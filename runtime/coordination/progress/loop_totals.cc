@@ -28,7 +28,7 @@ bool LoopTotals::continues(std::uint64_t completed, std::uint64_t total, std::st
 // lowered since.
 bool LoopTotals::is_finished_loop(std::uint64_t completed) const {
   if (!finished_loop_ || finished_loop_->unit != latest_loop_.unit) return false;
-  if (latest_loop_.total == finished_loop_->total) return completed <= latest_loop_.total;
+  if (latest_loop_.total == finished_loop_->total) return true;
   return completed < latest_loop_.total && latest_loop_.total < finished_loop_->total;
 }
 

@@ -98,20 +98,12 @@ def test_finished_job_is_extended_resumed_on_request_or_replaced():
     assert job(4, 13, flags=["--force"])[0] == 0 and exports() == [13, 13]
 
 
-def count_to(total, **settings):
-    session = gossamer.Session(model := numpy.zeros(4, numpy.float32), out="out", **settings)
-    for _ in session.steps(total):
-        model += 1
-        session.exchange(model, 1.0)
-    session.finish(model)
-    return float(model[0])
-
-
-def test_function_of_a_finished_job_gets_an_error():
-    assert launch(count_to, 2, 5) == [5, 5]
-    with pytest.raises(gossamer.ConfigError, match=r"out/model\.safetensors.*force=True"):
-        launch(count_to, 2, 5)
-    assert launch(count_to, 2, 5, force=True) == [5, 5]
+def test_finished_job_whose_peers_had_different_totals_changes_no_file():
+    script = SCRIPT.replace("session.steps(total)", "session.steps(total + 3 * session.rank)")
+    assert job(10, script=script)[0] == 0
+    before = files()
+    status, log = job(10, script=script)
+    assert status == 0 and files() == before, log
 
 
 def test_notebook_gets_an_error_when_its_cell_runs_again():

@@ -96,19 +96,6 @@ def complete_run(remedy):
         train(total, total, directory="checkpoints")
 
 
-@warns("replaces the checkpoints of another one", "resume from the directory before the first step")
-def foreign_directory(remedy):
-    def run():
-        with peer() as (session, step):
-            if remedy:
-                session.resume("checkpoints")
-            step()
-            session.save("checkpoints")
-
-    train(3, 3, directory="checkpoints")
-    gossamer.simulate(run, 2)
-
-
 @warns("each on its own", "remove the directories after step 2")
 def survivor_of_a_failure(remedy):
     def fail():

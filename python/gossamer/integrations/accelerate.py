@@ -242,6 +242,12 @@ class GossipAccelerator(Accelerator):
             self.prepare_training_data(loader)
         return self._windows.epochs(run, loader, *args, **kwargs)
 
+    def _attach(self, gossip: FrameworkGossip) -> None:
+        """Call before the prepared optimizers step or load a state, and so change their hyperparameters."""
+        gossip.attach(*self._optimizers)
+        if not gossip.hyperparameters.is_declared:
+            gossip.hyperparameters.declare(gossip.script_values([*self._optimizers, *self._schedulers]))
+
     def _register_state(self, gossip: FrameworkGossip) -> None:
         gossip.attach(*self._optimizers)
         schedulers = [wrapper.scheduler for wrapper in self._schedulers]
@@ -373,7 +379,7 @@ class GossipAccelerator(Accelerator):
             self._has_trained = True
             gossip.forget_averaged_state_dict()
             self._windows.backward_passes += 1
-            gossip.attach(*self._optimizers)
+            self._attach(gossip)
             gossip.log_loss(loss)
             if gossip.balanced:
                 self._windows.note_training()
@@ -431,19 +437,15 @@ class GossipAccelerator(Accelerator):
         """Collective: loads a checkpoint. After the first step, all peers get its averaged model."""
         self._has_loaded = True
         if self.gossip and self.gossip.active:  # with the hyperparameters of the script
-            self.gossip.attach(*self._optimizers)
+            self._attach(self.gossip)
         directories: list[str] = []  # Accelerate may choose the directory itself
-        with (
-            self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)),
-            FrameworkGossip.reporting_replaced_settings(
-                [*self._optimizers, *self._schedulers], self.is_main_process
-            ),
-        ):
+        with self.register_load_state_pre_hook(lambda _, directory: directories.append(directory)):
             super().load_state(*args, **kwargs)
         if self.gossip and self.gossip.active:
             self._register_state(self.gossip)
             resume_job(self.gossip, directories[0])
             self.gossip.load_peer_state(Path(directories[0], PEER_STATE))
+            self.gossip.hyperparameters.compare()
 
     def free_memory(self, *objects: Any) -> Any:
         """Collective: finishes the run and releases the prepared objects."""

@@ -8,7 +8,10 @@ import enum
 import os
 import sys
 
-from .. import _core
+from .._core import forget_clean_exits as _forget_clean_exits
+from .._core import has_job_finished as _has_job_finished
+from .._core import record_at_clean_exit as _record_at_clean_exit
+from .._core import record_clean_exit_now
 from .peer import WorkerHandle
 
 
@@ -29,26 +32,26 @@ def program() -> Program:
 def end_function() -> None:
     """Call when a forked process has succeeded. If it belongs to ``launch()``, its job has then finished."""
     if program() is Program.FUNCTION:
-        _core.record_clean_exit_now()
+        record_clean_exit_now()
 
 
 def end_job() -> None:
     """Call when this process has left its job. A notebook's job has then finished."""
     if program() is Program.NOTEBOOK:
-        _core.record_clean_exit_now()
+        record_clean_exit_now()
 
 
 def record_at_clean_exit(directory: str | os.PathLike[str], process: int, processes: int) -> None:
     """For a framework with its own checkpoints. Each process calls it when the loop has ended."""
-    _core.record_at_clean_exit(os.fspath(directory), process, processes)
+    _record_at_clean_exit(os.fspath(directory), process, processes)
     end_job()
 
 
 def has_job_finished(directory: str | os.PathLike[str]) -> bool:
     """Returns whether all processes that have called ``record_at_clean_exit()`` have exited cleanly."""
-    return _core.has_job_finished(os.fspath(directory))
+    return _has_job_finished(os.fspath(directory))
 
 
 def forget_clean_exits(directory: str | os.PathLike[str]) -> None:
     """Call before a later job trains in ``directory``."""
-    _core.forget_clean_exits(os.fspath(directory))
+    _forget_clean_exits(os.fspath(directory))

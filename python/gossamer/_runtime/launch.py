@@ -74,10 +74,11 @@ def run_processes(function: Callable[[], T], peers: int) -> list[T]:
     with (
         reserve_port() as rendezvous,
         reserve_port() as store,
-        _key_variables() as key,
+        _key_variables() as key_variables,
         selectors.DefaultSelector() as pipes,
     ):
-        environment = _peer_environment(peers, rendezvous.getsockname()[1], store.getsockname()[1]) | key
+        environment = _peer_environment(peers, rendezvous.getsockname()[1], store.getsockname()[1])
+        environment |= key_variables
         try:
             for rank in range(peers):
                 output_reader, output_writer = os.pipe()

@@ -90,7 +90,8 @@ class WorkerTest : public testing::Test {
           *config,
           {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number), .hub = hub},
            .layout = Layout::flat(size_),
-           .reporter = {.out = output_dir_}},
+           .reporter = {.out = output_dir_},
+           .overwrite = overwrites_},
           clock, log);
       Worker& worker = *created.value();
       Result<> status = worker.join();
@@ -122,6 +123,7 @@ class WorkerTest : public testing::Test {
 
   // Saves three peers at step 7 into `saved_`, and their weights 9 steps later into `continued_`.
   void save(const std::string& yaml) {
+    overwrites_ = true;
     must_run(yaml, 3, [&](Worker& worker, Script& script) -> Result<> {
       GOSSAMER_TRY(script.train(worker, 7));
       script.bf16 = std::array<std::uint16_t, 3>{0x3f80, 0x4000, 0x40c0}[script.rank];  // 1, 2, 6
@@ -133,6 +135,7 @@ class WorkerTest : public testing::Test {
       continued_[script.rank] = script.weights;
       return {};
     });
+    overwrites_ = false;
   }
 
   // With a learning rate of 0, stale algorithm state would move the model away from the average.
@@ -161,6 +164,7 @@ class WorkerTest : public testing::Test {
   const test::TempDir dir_;
   std::size_t size_ = 8;
   bool local_disks_ = false;
+  bool overwrites_ = false;
   std::string output_dir_;
   std::array<Script, 3> saved_;
   std::array<std::vector<float>, 3> continued_;
@@ -183,6 +187,18 @@ TEST_F(WorkerTest, ResumesBitwise) {
       return {};
     });
   }
+}
+
+TEST_F(WorkerTest, SavingOverAnotherRunIsRefusedEveryTime) {
+  save(kChoco);
+  must_run(kChoco, 3, [&](Worker& worker, Script& script) -> Result<> {
+    for (int attempt = 0; attempt < 2; ++attempt) {
+      GOSSAMER_TRY(script.train(worker, 1));
+      EXPECT_FALSE(worker.save_checkpoint(root(script), 1));
+    }
+    return {};
+  });
+  EXPECT_EQ(list_checkpoints(dir_ / "shared").manifests.at(0).step, 7u);
 }
 
 TEST_F(WorkerTest, ChangedConfigResumesFromAverage) {

@@ -5,11 +5,10 @@ covers the programs that end in another way: a notebook, and a function in a pro
 """
 
 import enum
-import os
 import sys
 
-from .._core import forget_clean_exits as _forget_clean_exits
-from .._core import has_job_finished as _has_job_finished
+from .._core import forget_clean_exits as forget_clean_exits
+from .._core import has_job_finished as has_job_finished
 from .._core import record_at_clean_exit as _record_at_clean_exit
 from .._core import record_clean_exit_now
 from .peer import WorkerHandle
@@ -41,17 +40,7 @@ def end_job() -> None:
         record_clean_exit_now()
 
 
-def record_at_clean_exit(directory: str | os.PathLike[str], process: int, processes: int) -> None:
+def record_at_clean_exit(directory: str, process: int, processes: int) -> None:
     """For a framework with its own checkpoints. Each process calls it when the loop has ended."""
-    _record_at_clean_exit(os.fspath(directory), process, processes)
+    _record_at_clean_exit(directory, process, processes)
     end_job()
-
-
-def has_job_finished(directory: str | os.PathLike[str]) -> bool:
-    """Returns whether all processes that have called ``record_at_clean_exit()`` have exited cleanly."""
-    return _has_job_finished(os.fspath(directory))
-
-
-def forget_clean_exits(directory: str | os.PathLike[str]) -> None:
-    """Call before a later job trains in ``directory``."""
-    _forget_clean_exits(os.fspath(directory))

@@ -40,7 +40,7 @@ JobProgress::JobProgress(WorkerEnv env, std::size_t peers, const LifeCycle& life
       reporter_(reporter),
       balancer_(std::make_unique<Balancer>(env, peers, life, connection)),
       counts_(env.clock, peers - env.config.topology.regular_peers()) {
-  counts_.reset(std::vector<std::uint64_t>(peers));
+  if (shares_work()) counts_.reset(std::vector<std::uint64_t>(peers));
 }
 
 JobProgress::~JobProgress() = default;

@@ -8,6 +8,8 @@
 #include <cmath>
 #include <limits>
 #include <map>
+#include <new>
+#include <set>
 
 #include "base/random.h"
 #include "trainer/data_files.h"
@@ -101,6 +103,27 @@ Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
 
 Failure invalid(std::string message) { return fail(Errc::invalid_argument, std::move(message)); }
 
+// Gives the columns of the two files the same meaning.
+Result<> match_columns(RawDataset& train, RawDataset& test, const DataOptions& options) {
+  if (train.is_zero_based || test.is_zero_based)
+    for (RawDataset* raw : {&train, &test}) GOSSAMER_TRY(count_from_zero(*raw, options));
+  if (options.format == "libsvm")
+    train.data.features = test.data.features = std::max(train.data.features, test.data.features);
+  if (train.data.features != test.data.features)
+    return fail(Errc::corrupt,
+                fmt::format("{} has {} features but {} has {}; the training and test sets must match",
+                            train.data.name, train.data.features, test.data.name, test.data.features));
+  const auto unordered = [](const RawDataset& raw) {
+    return std::multiset<std::string_view>(raw.headings.begin(), raw.headings.end());
+  };
+  if (train.headings != test.headings && unordered(train) == unordered(test))
+    return fail(Errc::corrupt,
+                fmt::format("the headers of {} and {} list the columns in different orders; save "
+                            "both files in the same order",
+                            train.data.name, test.data.name));
+  return {};
+}
+
 // Loads the training and test sets.
 Result<Split> load_train_test(const DataOptions& options, std::uint64_t seed) {
   if (options.format.empty())
@@ -113,12 +136,7 @@ Result<Split> load_train_test(const DataOptions& options, std::uint64_t seed) {
     return split(train.data, options.test_fraction, seed);
   }
   GOSSAMER_TRY_ASSIGN(RawDataset test, read_files(options, true));
-  if (options.format == "libsvm")
-    train.data.features = test.data.features = std::max(train.data.features, test.data.features);
-  if (train.data.features != test.data.features)
-    return fail(Errc::corrupt,
-                fmt::format("{} has {} features but {} has {}; the training and test sets must match",
-                            train.data.name, train.data.features, test.data.name, test.data.features));
+  GOSSAMER_TRY(match_columns(train, test, options));
   GOSSAMER_TRY(finish(train, &test, options.regression));
   if (automatic) scale_by_largest(train.data, &test.data);
   return Split{std::make_shared<const Dataset>(std::move(train.data)),
@@ -138,9 +156,16 @@ void Dataset::gather(std::size_t i, float* to) const {
 
 Result<Split> load_data(const DataOptions& options, std::uint64_t seed) {
   GOSSAMER_TRY(validate(options));
-  GOSSAMER_TRY_ASSIGN(Split data, load_train_test(options, seed));
-  if (options.validation_fraction > 0) return split(*data.train, options.validation_fraction, seed);
-  return data;
+  try {
+    GOSSAMER_TRY_ASSIGN(Split data, load_train_test(options, seed));
+    if (options.validation_fraction > 0) return split(*data.train, options.validation_fraction, seed);
+    return data;
+  } catch (const std::bad_alloc&) {
+    return invalid(
+        fmt::format("{}: the dataset exceeds the memory limit of this process; use fewer samples, "
+                    "or raise the limit",
+                    options.format == "idx" ? options.images : options.file));
+  }
 }
 
 Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed) {

@@ -7,11 +7,17 @@
 #include <charconv>
 #include <cmath>
 #include <cstring>
+#include <filesystem>
 #include <limits>
 #include <memory>
 #include <optional>
 #include <string_view>
 #include <type_traits>
+#include <unordered_set>
+
+#include "base/input_limits.h"
+#include "base/table.h"
+#include "base/text_file.h"
 
 namespace gossamer {
 namespace {
@@ -106,11 +112,9 @@ Result<Idx> read_idx_file(const std::string& path) {
 
 // ---- Text formats ----
 
-std::string_view trimmed(std::string_view s) {
-  const auto blank = [](char c) { return c == ' ' || c == '\t' || c == '\r'; };
-  while (!s.empty() && blank(s.front())) s.remove_prefix(1);
-  while (!s.empty() && blank(s.back())) s.remove_suffix(1);
-  return s;
+Result<std::string> read_whole_text(const std::string& path) {
+  GOSSAMER_TRY_ASSIGN(std::string bytes, read_whole_file(path));
+  return decode_text(std::move(bytes), path);
 }
 
 double factor(const DataOptions& options) { return options.scale == 0 ? 1 : options.scale; }
@@ -118,20 +122,10 @@ double factor(const DataOptions& options) { return options.scale == 0 ? 1 : opti
 // Returns whether a value is finite in float32, the storage type of features and targets.
 bool fits(double value) { return std::fabs(value) <= static_cast<double>(std::numeric_limits<float>::max()); }
 
-// Parses all of `s` as a finite float32 number, which may begin with a plus sign.
+// Parses all of `s` as a finite float32 number.
 std::optional<double> number(std::string_view s) {
-  if (s.size() > 1 && s[0] == '+' && s[1] != '-') s.remove_prefix(1);
-  double value = 0;
-  const auto [end, error] = std::from_chars(s.data(), s.data() + s.size(), value);
-  if (error != std::errc() || end != s.data() + s.size() || !fits(value)) return std::nullopt;
-  return value;
-}
-
-// Quotes and truncates a field for an error message.
-std::string quote_field(std::string_view s) {
-  std::string out = "'";
-  for (const char c : s.substr(0, 24)) out += static_cast<unsigned char>(c) < 32 || c == 127 ? '?' : c;
-  return out + (s.size() > 24 ? "...'" : "'");
+  const std::optional<double> value = parse_number(s);
+  return value && fits(*value) ? value : std::nullopt;
 }
 
 // Class labels must be integers that are exactly representable as a double.
@@ -146,7 +140,6 @@ class Lines {
     const auto end = rest_.find('\n');
     line = rest_.substr(0, end);
     rest_ = end == std::string_view::npos ? std::string_view() : rest_.substr(end + 1);
-    if (!line.empty() && line.back() == '\r') line.remove_suffix(1);
     ++number_;
     return true;
   }
@@ -155,6 +148,177 @@ class Lines {
  private:
   std::string_view rest_;
   std::size_t number_ = 0;
+};
+
+// Converts the rows of a table to samples.
+class CsvReader {
+ public:
+  CsvReader(std::string_view text, const std::string& path, const DataOptions& options)
+      : path_(path),
+        options_(options),
+        syntax_{.separator = options.separator == "tab" ? '\t' : options.separator[0]},
+        table_(text, path, syntax_) {}
+
+  Result<RawDataset> read() {
+    raw_.data.name = path_;
+    GOSSAMER_TRY_ASSIGN(bool has_row, table_.next(&row_));
+    TableRow header;
+    if (has_row && options_.header && !has_header_in_comment()) {
+      header = row_;
+      GOSSAMER_TRY_ASSIGN(has_row, table_.next(&row_));
+    }
+    if (!has_row) return corrupt(path_, "the file contains no samples");
+    GOSSAMER_TRY(find_columns(header));
+    while (has_row) {
+      GOSSAMER_TRY(add_sample());
+      GOSSAMER_TRY_ASSIGN(has_row, table_.next(&row_));
+    }
+    GOSSAMER_TRY(reject_row_numbers());
+    return std::move(raw_);
+  }
+
+ private:
+  // Whether the first row is a sample, below a comment with a heading for each of its cells.
+  bool has_header_in_comment() const {
+    TableRow comment;
+    return !has_no_numbers(row_.cells) && !has_default_headings() &&
+           TableReader(table_.last_comment(), path_, syntax_).next(&comment).value_or(false) &&
+           comment.cells.size() == row_.cells.size();
+  }
+
+  // Whether the row is 0, 1, 2 and so on, as pandas calls columns without names. The label's may differ.
+  bool has_default_headings() const {
+    constexpr std::size_t kConclusive = 3;
+    const std::span<const std::string_view> cells(
+        std::ranges::find_if_not(row_.cells, &std::string_view::empty), row_.cells.end());
+    return cells.size() >= kConclusive &&
+           counts_from(0, cells.first(std::max(kConclusive, cells.size() - 1)));
+  }
+
+  // `row_` is the first sample. `header` has no cells if there is none.
+  Result<> find_columns(const TableRow& header) {
+    first_line_ = row_.line;
+    // A column that has a heading exists even if this row's cell is empty.
+    columns_ = std::max(row_.cells.size(), std::min(header.cells.size(), row_.width));
+    const auto named = std::ranges::find_if_not(header.cells, is_index_heading);
+    has_row_names_ = !header.cells.empty() && omits_first_heading(header, row_);
+    index_columns_ = static_cast<std::size_t>(named - header.cells.begin()) + (has_row_names_ ? 1 : 0);
+    raw_.headings.assign(named, header.cells.end());
+
+    if (const std::string_view other = other_separator(); !other.empty())
+      return corrupt(path_, "line {}, column 1: the row that begins with {} has another separator; set {}",
+                     row_.line, quote_cell(row_.cells.front()), other);
+    if (columns_ < index_columns_ + 2)
+      return corrupt(
+          path_,
+          "line {} has only one column of data, but a label and at least one feature are required; "
+          "remove any title above the table, and check that the separator is {}",
+          row_.line, quote_cell(options_.separator));
+    const bool has_no_number = has_no_numbers(row_.cells);
+    if (!options_.header && (has_no_number || has_default_headings()))
+      return corrupt(
+          path_,
+          "line {}, column 1: this row looks like a header; set header: true, or if it is a sample, "
+          "also add a header above it",
+          row_.line);
+    if (has_no_number)
+      return corrupt(path_, "line {} has no numbers; keep only one header row above the samples", row_.line);
+    raw_.data.features = columns_ - index_columns_ - 1;
+    label_column_ = options_.label_column == "first" ? index_columns_ : columns_ - 1;
+    return {};
+  }
+
+  // Returns the setting for a separator that the cells of this row still contain.
+  std::string_view other_separator() const {
+    for (const std::string_view cell :
+         std::span(row_.cells).subspan(std::min(index_columns_, row_.cells.size() - 1))) {
+      if (cell.find(';') != cell.npos) return "separator: \";\"";
+      if (cell.find('\t') != cell.npos) return "separator: tab";
+    }
+    if (row_.cells.size() > 1) return {};
+    const std::string_view cell = row_.cells.front();
+    if (cell.find(',') != cell.npos) return "separator: \",\"";
+    const std::size_t space = cell.rfind(' ');
+    return space != cell.npos && parse_number(cell.substr(space + 1)) ? "separator: \" \"" : "";
+  }
+
+  Result<> add_sample() {
+    const std::size_t columns = std::max(row_.cells.size(), std::min(row_.width, columns_));
+    if (columns != columns_)
+      return corrupt(path_, "line {} has {} columns, line {} has {}; every line must have the same number",
+                     row_.line, columns, first_line_, columns_);
+    row_.cells.resize(columns);
+    if (has_row_names_) GOSSAMER_TRY(check_row_name());
+    if (counts_rows_) {
+      if (raw_.data.samples == 0 && parse_number(row_.cells[index_columns_]) == 1.0) first_row_number_ = 1;
+      counts_rows_ = counts_from(first_row_number_ + raw_.data.samples, {&row_.cells[index_columns_], 1});
+    }
+    const double scale = factor(options_);
+    for (std::size_t column = index_columns_; column < columns; ++column) {
+      const std::string_view cell = row_.cells[column];
+      const std::optional<double> plain = parse_number(cell);  // the fast path
+      const double value = plain ? *plain : parse_number_or_boolean(cell).value_or(NAN);
+      if (!fits(value)) return invalid_cell(column, explain_cell(cell));
+      if (column == label_column_) {
+        if (!options_.regression && !is_integer(value))
+          return invalid_cell(
+              column,
+              fmt::format("the label {} is not an integer; check label_column or set regression: true",
+                          value));
+        raw_.labels.push_back(value);
+      } else if (fits(value * scale)) {
+        raw_.data.x.push_back(static_cast<float>(value * scale));
+      } else {
+        return invalid_cell(
+            column, fmt::format("{} times scale {} overflows float32; lower the scale", value, scale));
+      }
+    }
+    ++raw_.data.samples;
+    return {};
+  }
+
+  // The heading that the header lacks might also be that of another column.
+  Result<> check_row_name() {
+    const std::string_view name = row_.cells.front();
+    if (is_integer(parse_number(name).value_or(0)) && row_names_.insert(name).second) return {};
+    return invalid_cell(0,
+                        "the header has one heading too few, but the first column is not a row index of "
+                        "distinct names or integers; give each column a heading, and an index an empty one");
+  }
+
+  Result<> reject_row_numbers() const {
+    constexpr std::size_t kConclusive = 16;
+    if (!counts_rows_ || raw_.data.samples < kConclusive || raw_.data.features < 2) return {};
+    return corrupt(path_,
+                   "column {} counts the rows, so it looks like a row index; remove it, or give it an empty "
+                   "heading and set header: true; if it is a feature, move it to the right",
+                   index_columns_ + 1);
+  }
+
+  static std::string explain_cell(std::string_view cell) {
+    if (parse_number(cell)) return quote_cell(cell) + " is not a finite float32 number; replace it";
+    return explain_invalid_number(cell);
+  }
+
+  Failure invalid_cell(std::size_t column, const std::string& message) const {
+    return corrupt(path_, "line {}, column {}: {}", row_.line, column + 1, message);
+  }
+
+  const std::string& path_;
+  const DataOptions& options_;
+  TableSyntax syntax_;
+  TableReader table_;
+  TableRow row_;
+  RawDataset raw_;
+
+  std::size_t first_line_ = 0;
+  std::size_t columns_ = 0;        // including the row index
+  std::size_t index_columns_ = 0;  // at the start of each row
+  std::size_t label_column_ = 0;
+  bool has_row_names_ = false;  // the first column has no cell in the header
+  std::unordered_set<std::string_view> row_names_;
+  bool counts_rows_ = true;  // the first column after the index, so far
+  std::size_t first_row_number_ = 0;
 };
 
 }  // namespace
@@ -188,8 +352,16 @@ Result<std::string> read_whole_file(const std::string& path) {
                     bytes.size(), text)};
   };
   constexpr std::size_t kChunk = 1 << 17;
+  std::error_code unknown;
+  const std::size_t stored = std::filesystem::file_size(path, unknown);
   for (;;) {
     const std::size_t offset = bytes.size();
+    if (offset + kChunk > bytes.capacity()) {
+      // A gzipped file may expand a thousandfold, and a pipe need not end.
+      const std::size_t capacity = std::max(2 * offset, unknown ? 0 : stored) + kChunk;
+      GOSSAMER_TRY(check_memory_need(static_cast<double>(capacity), "reading " + path, "use fewer samples"));
+      bytes.reserve(capacity);
+    }
     bytes.resize(offset + kChunk);
     const int got = gzread(file.get(), bytes.data() + offset, kChunk);
     bytes.resize(offset + static_cast<std::size_t>(got > 0 ? got : 0));
@@ -242,69 +414,12 @@ Result<RawDataset> read_idx(const std::string& images, const std::string& labels
 }
 
 Result<RawDataset> read_csv(const std::string& path, const DataOptions& options) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_whole_file(path));
-  const char separator = options.separator == "tab" ? '\t' : options.separator[0];
-  const bool label_first = options.label_column == "first";
-  const double scale = factor(options);
-  RawDataset raw;
-  raw.data.name = path;
-  std::size_t columns = 0, columns_line = 0;
-  std::vector<double> cells;
-  Lines lines(text);
-  bool header_due = options.header;
-  for (std::string_view line; lines.next(line);) {
-    if (trimmed(line).empty()) continue;
-    if (std::exchange(header_due, false)) continue;
-    cells.clear();
-    for (std::string_view rest = line;;) {
-      const auto end = rest.find(separator);
-      const std::string_view cell = trimmed(rest.substr(0, end));
-      const auto value = number(cell);
-      if (!value)
-        return corrupt(path, "line {}, column {}: {} is not a finite float32 number{}", lines.number(),
-                       cells.size() + 1, quote_field(cell),
-                       raw.data.samples == 0 && lines.number() == 1 && !options.header
-                           ? "; if this line is a header, set header: true"
-                           : "");
-      cells.push_back(*value);
-      if (end == std::string_view::npos) break;
-      rest = rest.substr(end + 1);
-    }
-    if (columns == 0) {
-      columns = cells.size();
-      columns_line = lines.number();
-      if (columns < 2)
-        return corrupt(path,
-                       "line {} has one column, but a label and at least one feature are required; "
-                       "check that the separator is {}",
-                       lines.number(), quote_field(options.separator));
-    }
-    if (cells.size() != columns)
-      return corrupt(path, "line {} has {} columns, line {} has {}; every line must have the same number",
-                     lines.number(), cells.size(), columns_line, columns);
-    const std::size_t label_at = label_first ? 0 : columns - 1;
-    if (!options.regression && !is_integer(cells[label_at]))
-      return corrupt(
-          path,
-          "line {}, column {}: the label {} is not an integer; check label_column or set regression: true",
-          lines.number(), label_at + 1, cells[label_at]);
-    for (std::size_t i = 0; i < columns; ++i) {
-      if (i == label_at) continue;
-      if (!fits(cells[i] * scale))
-        return corrupt(path, "line {}, column {}: {} times scale {} overflows float32; lower the scale",
-                       lines.number(), i + 1, cells[i], scale);
-      raw.data.x.push_back(static_cast<float>(cells[i] * scale));
-    }
-    raw.labels.push_back(cells[label_at]);
-    ++raw.data.samples;
-  }
-  if (raw.data.samples == 0) return corrupt(path, "the file contains no samples");
-  raw.data.features = columns - 1;
-  return raw;
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_whole_text(path));
+  return CsvReader(text, path, options).read();
 }
 
 Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& options) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_whole_file(path));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_whole_text(path));
   const double scale = factor(options);
   RawDataset raw;
   raw.data.name = path;
@@ -313,14 +428,15 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
   // options.features lifts this limit.
   constexpr std::uint32_t kIndexGuessMax = 1u << 28;
   std::size_t largest = 0;
+  bool has_index_zero = false;
   Lines lines(text);
   for (std::string_view line; lines.next(line);) {
-    std::string_view rest = trimmed(line.substr(0, line.find('#')));
+    std::string_view rest = without_padding(line.substr(0, line.find('#')));
     if (rest.empty()) continue;
     const auto word = [&] {
       const auto end = rest.find_first_of(" \t");
       const std::string_view head = rest.substr(0, end);
-      rest = end == std::string_view::npos ? std::string_view() : trimmed(rest.substr(end));
+      rest = end == std::string_view::npos ? std::string_view() : without_padding(rest.substr(end));
       return head;
     };
     const std::string_view label_text = word();
@@ -329,11 +445,11 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
       return corrupt(path,
                      "line {}: the label {} is not a finite float32 number; expected 'label index:value "
                      "index:value ...'",
-                     lines.number(), quote_field(label_text));
+                     lines.number(), quote_cell(label_text));
     if (!options.regression && !is_integer(*label))
       return corrupt(path, "line {}: the label {} is not an integer; for regression, set regression: true",
                      lines.number(), *label);
-    std::size_t last = 0;
+    std::optional<std::uint32_t> last;
     while (!rest.empty()) {
       const std::string_view pair = word();
       const auto colon = pair.find(':');
@@ -343,11 +459,10 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
       const auto value = colon == std::string_view::npos ? std::nullopt : number(pair.substr(colon + 1));
       if (error != std::errc() || stop != end || !value)
         return corrupt(path, "line {}: {} is not 'index:value' with an integer index and a finite value",
-                       lines.number(), quote_field(pair));
-      if (index <= last)
-        return corrupt(
-            path, "line {}: index {} follows index {}; indices must start at 1 and increase within a line",
-            lines.number(), index, last);
+                       lines.number(), quote_cell(pair));
+      if (last && index <= *last)
+        return corrupt(path, "line {}: index {} follows index {}; indices must increase within a line",
+                       lines.number(), index, *last);
       if (options.features == 0 && index > kIndexGuessMax)
         return corrupt(path,
                        "line {}: index {} implies a very large model; set data.features if this is intended",
@@ -358,22 +473,36 @@ Result<RawDataset> read_libsvm(const std::string& path, const DataOptions& optio
                        lines.number(), index, options.features);
       if (!fits(*value * scale))
         return corrupt(path, "line {}: {} times scale {} overflows float32; lower the scale", lines.number(),
-                       quote_field(pair), scale);
+                       quote_cell(pair), scale);
       last = index;
-      raw.data.column.push_back(index - 1);
+      if (index == 0) has_index_zero = true;
+      raw.data.column.push_back(index - 1);  // count_from_zero() undoes an overflow
       raw.data.value.push_back(static_cast<float>(*value * scale));
     }
-    largest = std::max(largest, last);
+    largest = std::max<std::size_t>(largest, last.value_or(0));
     raw.data.row_begin.push_back(raw.data.column.size());
     raw.labels.push_back(*label);
     ++raw.data.samples;
   }
   if (raw.data.samples == 0) return corrupt(path, "the file contains no samples");
   raw.data.features = options.features != 0 ? options.features : largest;
+  if (has_index_zero) GOSSAMER_TRY(count_from_zero(raw, options));
   if (raw.data.features == 0)
     return corrupt(
         path, "the file contains no features; expected lines such as 'label index:value index:value ...'");
   return raw;
+}
+
+Result<> count_from_zero(RawDataset& raw, const DataOptions& options) {
+  if (std::exchange(raw.is_zero_based, true)) return {};
+  if (options.features == 0) ++raw.data.features;
+  for (std::uint32_t& column : raw.data.column)
+    if (++column >= raw.data.features)
+      return corrupt(raw.data.name,
+                     "the indices start at zero, so index {} needs more than {} features; increase or remove "
+                     "data.features",
+                     column, raw.data.features);
+  return {};
 }
 
 }  // namespace gossamer

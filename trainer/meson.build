@@ -4,6 +4,7 @@ trainer_state_proto = custom_target(input: 'trainer_state.proto', kwargs: compil
 
 # The forward pass, the backward pass and the optimizers are fully optimized.
 trainer_loops_lib = static_library('gossamer_trainer_loops',
+  'loop_rules.cc',
   'losses.cc',
   'multiply.cc',
   'network.cc',

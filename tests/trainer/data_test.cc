@@ -2,6 +2,7 @@
 #include <zlib.h>
 #include <cmath>
 #include <cstdlib>
+#include <filesystem>
 #include <numeric>
 #include <set>
 
@@ -204,6 +205,79 @@ TEST_F(Csv, FractionalLabelsNeedRegression) {
   EXPECT_EQ(read("1,0.5\n", options)->labels[0], 0.5);
 }
 
+DataOptions csv_options(bool header, std::string separator = ",") {
+  DataOptions options;
+  options.header = header;
+  options.separator = std::move(separator);
+  return options;
+}
+
+TEST_F(Csv, ReadsTablesAsOtherProgramsSaveThem) {
+  const std::pair<std::string, DataOptions> forms[] = {
+      {"\uFEFF1.5,-2,0\r\n3,1,1\r\n,,\r\n,,\r\n", {}},
+      {"1.5,-2,0,\r3,1,1,\r", {}},
+      {"1.5,-2,0\r\r\n3,1,1\r\r\n", {}},
+      {"\"1.5\", \"-2\" ,\"0\"\n\"3\",\"1\",\"1\"", {}},
+      {"1.5,-2,False\n3,TRUE,true\n", {}},
+      {"# a,b,label\n1.5e+00,-2.0e+00,0.0e+00\n3.0e+00,1.0e+00,1.0e+00\n# end\n", {}},
+      {"# a,b,label\n1.5,-2,0\n3,1,1\n", csv_options(true)},
+      {"# exported today\na,b,label\n1.5,-2,0\n3,1,1\n", csv_options(true)},
+      {",a,b,label\n7,1.5,-2,0\n4,3,1,1\n", csv_options(true)},
+      {",Unnamed: 0,a,b,label\n0,7,1.5,-2,0\n1,4,3,1,1\n", csv_options(true)},
+      {",0,1,2\n0,1.5,-2,0\n1,3,1,1\n", csv_options(true)},
+      {"a,b,\n1.5,-2,0\n3,1,1\n", csv_options(true)},
+      {"a,b,label\n1.5,-2,0,\n3,1,1,\n", csv_options(true)},
+      {"\"\",\"a, \"\"x\"\"\",\"b\nc\",\"label\"\n\"one\",1.5,-2,0\n\"two\",3,1,1\n", csv_options(true)},
+      {"\"a\" \"b\" \"label\"\n\"1\" 1.5 -2 0\n\"2\" 3 1 1\n", csv_options(true, " ")},
+      {"   1.5e+00  -2.0e+00\t0.0e+00\n   3.0e+00   1.0e+00\t1.0e+00 \n", csv_options(false, " ")},
+      {"\ta\tb\tlabel\n0\t1.5\t-2\t0\n1\t3\t1\t1\n", csv_options(true, "tab")},
+  };
+  for (const auto& [text, options] : forms) {
+    const auto raw = read(text, options);
+    ASSERT_TRUE(raw) << text << raw.error().message;
+    EXPECT_EQ(raw->data.x, (std::vector<float>{1.5, -2, 3, 1})) << text;
+    EXPECT_EQ(raw->labels, (std::vector<double>{0, 1})) << text;
+  }
+}
+
+TEST_F(Csv, NamesTheCauseAndTheSetting) {
+  const std::tuple<std::string, DataOptions, std::string> forms[] = {
+      {"1.5;2;0\n", {}, "separator: \";\""},
+      {"a;b;label\n1,5;2,5;0\n", {}, "separator: \";\""},
+      {"\"1\"\t\"2\"\t\"0\"\n", {}, "separator: tab"},
+      {"  1.5  2  0\n", {}, "separator: \" \""},
+      {"1.5,2,0\n", csv_options(false, ";"), "separator: \",\""},
+      {"1,5;2;0\n", csv_options(false, ";"), "decimal comma"},
+      {"0,1,2\n1.5,2,0\n", {}, "header: true"},
+      {",0,1,2\n0,1.5,2,0\n", {}, "header: true"},
+      {"0,1,2,3,0\n1.5,2,3,4,0\n", {}, "header: true"},
+      {"a,b,label\nm,s,-\n1.5,2,0\n", csv_options(true), "only one header"},
+      {"a,b\n1.5,2,0\n", csv_options(true), "one heading too few"},
+      {"a,b\n1,2,0\n1,3,1\n", csv_options(true), "one heading too few"},
+      {"a,b,label\n1,2,\n3,4,\n", csv_options(true), "line 2, column 3: the cell is empty"},
+      {"1,2,0\n#N/A,3,1\n", {}, "line 2, column 1: '#N/A'"},
+      {"\"a\nb\",label\n1,0\nx,1\n", csv_options(true), "line 4, column 1"},
+      {std::string("\xFF\xFE\x31\0,\0\x30\0", 8), {}, "UTF-16"},
+      {"gr\xF6\xDF,label\n1,0\n", csv_options(true), "UTF-16"},
+  };
+  for (const auto& [text, options, cause] : forms) {
+    const auto raw = read(text, options);
+    ASSERT_FALSE(raw) << text;
+    EXPECT_NE(raw.error().message.find(cause), std::string::npos) << text << raw.error().message;
+  }
+}
+
+TEST_F(Csv, RowNumbersDoNotBecomeAFeature) {
+  for (const int first : {0, 1}) {
+    std::string rows;
+    for (int row = 0; row < 20; ++row) rows += std::to_string(first + row) + ",0.5,1\n";
+    expect_failure(read(rows), Errc::corrupt, {"column 1", "row index"});
+    expect_failure(read("id,a,label\n" + rows, csv_options(true)), Errc::corrupt, {"row index"});
+    EXPECT_EQ(read(",a,label\n" + rows, csv_options(true))->data.x, std::vector<float>(20, 0.5));
+    EXPECT_EQ(read(rows + "5,0.5,1\n")->data.features, 2u);
+  }
+}
+
 class Libsvm : public testing::Test {
  protected:
   Result<RawDataset> read(std::string_view text, const DataOptions& options = {}) {
@@ -230,7 +304,6 @@ TEST_F(Libsvm, ReportsMalformedLines) {
   expect_failure(read("+1 1:1\n-1 3:1 2:1\n"), Errc::corrupt,
                  {"line 2", "index 2 follows index 3", "increase"});
   expect_failure(read("+1 1:1 1:2\n"), Errc::corrupt, {"index 1 follows index 1"});
-  expect_failure(read("+1 0:1\n"), Errc::corrupt, {"index 0", "start at 1"});
   expect_failure(read("+1 1=1\n"), Errc::corrupt, {"line 1", "'1=1'", "index:value"});
   expect_failure(read("+1 a:1\n"), Errc::corrupt, {"'a:1'"});
   expect_failure(read("+1 1:\n"), Errc::corrupt, {"'1:'"});
@@ -330,6 +403,39 @@ TEST(LoadData, LibsvmInfersFeaturesFromBothFiles) {
   ASSERT_TRUE(data) << data.error().message;
   EXPECT_EQ(data->train->features, 7u);
   EXPECT_EQ(data->test->features, 7u);
+}
+
+TEST(LoadData, LibsvmIndicesStartAtZeroIfEitherFileHasThatIndex) {
+  const ScratchDirectory directory;
+  DataOptions options;
+  options.format = "libsvm";
+  options.file = directory.file("train", "+1 1:1\n-1 2:1\n");
+  options.test_file = directory.file("test", "+1 0:1 1:1\n");
+  const auto data = load_data(options, 1);
+  ASSERT_TRUE(data) << data.error().message;
+  EXPECT_EQ(data->train->features, 3u);
+  EXPECT_EQ(data->train->column, (std::vector<std::uint32_t>{1, 2}));
+  EXPECT_EQ(data->test->column, (std::vector<std::uint32_t>{0, 1}));
+  options.features = 2;
+  expect_failure(load_data(options, 1), Errc::corrupt, {"start at zero", "data.features"});
+}
+
+TEST(LoadData, RejectsTestFileWithReorderedColumns) {
+  const ScratchDirectory directory;
+  DataOptions options = csv_options(true);
+  options.format = "csv";
+  options.file = directory.file("train.csv", "a,b,label\n1,2,0\n3,4,1\n");
+  options.test_file = directory.file("test.csv", "b,a,label\n2,1,0\n");
+  expect_failure(load_data(options, 1), Errc::corrupt, {"different orders"});
+}
+
+TEST(LoadData, RejectsFileThatExceedsTheMemory) {
+  const ScratchDirectory directory;
+  DataOptions options;
+  options.format = "csv";
+  options.file = directory.file("train.csv", "1,0\n");
+  std::filesystem::resize_file(options.file, std::uintmax_t{8} << 40);
+  expect_failure(load_data(options, 1), Errc::unsupported, {"train.csv", "out of memory"});
 }
 
 TEST(LoadData, RejectsSingleClass) {

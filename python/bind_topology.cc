@@ -36,18 +36,26 @@ Result<TopologySpec> parse_topology_section(const std::string& yaml) {
 
 using ListedEdges = std::vector<std::tuple<PeerId, PeerId, std::optional<double>>>;
 
+std::vector<EdgeSpec> from_listed(const ListedEdges& listed) {
+  std::vector<EdgeSpec> edges;
+  for (const auto& [from, to, weight] : listed) edges.push_back({from, to, weight});
+  return edges;
+}
+
+ListedEdges to_listed(const std::vector<EdgeSpec>& edges) {
+  ListedEdges listed;
+  for (const EdgeSpec& edge : edges) listed.emplace_back(edge.from, edge.to, edge.weight);
+  return listed;
+}
+
 // An unknown `rule` is reported when the topology is built.
 ListedEdges interpret_listed_weights(const ListedEdges& edges, bool directed, std::size_t peers,
                                      const std::optional<std::string>& rule) {
-  GraphSpec graph;
-  graph.directed = directed;
-  for (const auto& [from, to, weight] : edges) graph.edges.push_back({from, to, weight});
+  GraphSpec graph{.edges = from_listed(edges), .directed = directed};
   RequestedRule requested;
   if (rule) requested = weight_rule(*rule).value_or(WeightRule::standard);
   value_or_raise(interpret_weights(&graph, peers, requested));
-  ListedEdges interpreted;
-  for (const EdgeSpec& edge : graph.edges) interpreted.emplace_back(edge.from, edge.to, edge.weight);
-  return interpreted;
+  return to_listed(graph.edges);
 }
 
 }  // namespace
@@ -106,6 +114,15 @@ void bind_topology(nb::module_& module) {
       },
       "network"_a, "payload_bytes"_a);
 
+  module.def(
+      "graph_of_matrix",
+      [](const ListedEdges& entries, std::size_t peers) {
+        const GraphSpec graph = graph_of_matrix(from_listed(entries), peers);
+        return std::tuple(to_listed(graph.edges), graph.directed);
+      },
+      "entries"_a, "peers"_a,
+      "Takes the (column, row, value) of a matrix's entries. Returns its edges, and whether they are "
+      "directed.");
   module.def("interpret_weights", interpret_listed_weights, "edges"_a, "directed"_a, "peers"_a,
              "rule"_a.none(),
              "Returns the (sender, receiver, weight) of a graph or matrix, with None unless they are mixing "

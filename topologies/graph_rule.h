@@ -80,7 +80,7 @@ std::size_t count_reachable(std::size_t peers, const Successors& successors) {
 }
 
 // Stored graphs need memory per peer, so check_stored_size() rejects larger peer counts.
-inline constexpr std::size_t kMaxStoredPeers = std::size_t{1} << 24;
+inline constexpr std::size_t kMaxStoredPeers = std::size_t{1} << 20;
 Result<> check_stored_size(std::string_view what, std::size_t peers);
 
 // A stored graph (compressed sparse rows).

@@ -56,6 +56,25 @@ bool is_also_stochastic(const GraphSpec& graph, std::size_t peers) {
 
 }  // namespace
 
+Failure too_many_edges(const std::string& origin) {
+  return fail(Errc::invalid_argument,
+              fmt::format("{}: the graph exceeds the limit of {} edges; use a sparser graph, or a family",
+                          origin, kImportedEdgesMax));
+}
+
+Failure direction_is_fixed(const std::string& origin) {
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("{}: `directed` applies only to edge lists, whereas this file itself says whether its "
+                  "graph is directed; remove the key",
+                  origin));
+}
+
+PeerSpec labelled_peer(std::string label) {
+  const bool may_be_host = is_address(label);
+  return {.name = std::move(label), .name_may_be_host = may_be_host};
+}
+
 Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule) {
   if (rule && declares_weights(*rule)) return {};
   if (!rule || !replaces_weights(*rule)) {
@@ -105,7 +124,7 @@ Result<std::vector<PeerId>> assign_ranks(const std::vector<std::string>& ids,
       return fail(Errc::invalid_argument, fmt::format("node {} occurs twice (entries {} and {}); remove one",
                                                       ids[i], at->second + 1, i + 1));
     ranks[i] = static_cast<PeerId>(i);
-    members->push_back({ids[i], "", 0});
+    members->push_back(labelled_peer(ids[i]));
   }
   // YAML files refer to peers by rank or name, so names must not be numeric.
   for (auto& member : *members)
@@ -119,13 +138,6 @@ Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> e
                                    std::string_view text, const std::string& origin, RequestedRule rule) {
   if (spec.peers == 0)
     return fail(Errc::invalid_argument, fmt::format("{}: the graph has no nodes; add at least one", origin));
-  for (const PeerSpec& peer : spec.members)
-    if (peer.host.empty() && is_address(peer.name))
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("{}: node {} would only name a peer on this machine; rename the nodes, or give each a "
-                      "`host` attribute in node-link JSON, GraphML or GML",
-                      origin, peer.name));
   auto& edges = spec.schedule[0].edges;
   const std::vector<EdgeSpec> listed = edges;
   if (const auto read = interpret_weights(&spec.schedule[0], spec.peers, rule); !read)

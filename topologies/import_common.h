@@ -16,13 +16,41 @@ namespace gossamer {
 // because the file's own weights may mean something else, such as distances.
 using RequestedRule = std::optional<WeightRule>;
 
-// The importers of topology_file.h with such a request, and that of NumPy's .npy files, which hold one mixing
-// matrix or one for each round. The last three require Python at run time.
-Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, RequestedRule rule);
-Result<TopologySpec> read_edge_list(std::string_view text, const std::string& origin, RequestedRule rule);
-Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, RequestedRule rule);
-Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, RequestedRule rule);
-Result<TopologySpec> read_matrices(std::string_view data, const std::string& origin, RequestedRule rule);
+// The keys that accompany a file.
+struct ImportRequest {
+  RequestedRule rule;
+  bool directed = false;  // only for edge lists, because all other formats have their own direction
+};
+
+// Of an edge list, or of the matrices in a file. A self weight counts as an edge.
+inline constexpr std::size_t kImportedEdgesMax = 5'000'000;
+
+// The importers. `text` is the result of decode_text(), and `origin` names the file in errors.
+Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, ImportRequest request);
+Result<TopologySpec> read_edge_list(std::string_view text, const std::string& origin, ImportRequest request);
+// A table is an edge list if its header says so, and otherwise a matrix.
+Result<TopologySpec> read_table(std::string_view text, const std::string& origin, ImportRequest request);
+Result<TopologySpec> read_matrix_table(std::string_view text, const std::string& origin, RequestedRule rule);
+// These require Python at run time. A .npy file holds one mixing matrix, or one for each round.
+Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, ImportRequest request);
+Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, ImportRequest request);
+Result<TopologySpec> read_npy(std::string_view bytes, const std::string& origin, ImportRequest request);
+
+// Errors for a file with more than kImportedEdgesMax edges, and for `directed` next to another format.
+Failure too_many_edges(const std::string& origin);
+Failure direction_is_fixed(const std::string& origin);
+
+// Returns the graph of a matrix, given its entries W[to][from] in any order. It is undirected if the matrix
+// is symmetric. Entries that are left out are zero, also on the diagonal.
+GraphSpec graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers);
+
+// Returns the topology whose rounds are such graphs. `members` may be empty.
+Result<TopologySpec> finish_matrices(std::vector<GraphSpec> rounds, std::size_t peers,
+                                     std::vector<PeerSpec> members, const std::string& origin,
+                                     RequestedRule rule);
+
+// Returns the peer for a node's label, or for a plain entry of a list of peers.
+PeerSpec labelled_peer(std::string label);
 
 // Decides what the numbers of an imported graph or matrix mean, and removes them unless they are mixing
 // weights. Without a declaration (see declares_weights()), zeros and ones only say where the edges are.

@@ -10,6 +10,7 @@
 #include <sstream>
 #include <unordered_map>
 
+#include "base/text_file.h"
 #include "base/yaml.h"
 #include "topologies/import_common.h"
 #include "topologies/topology_file.h"
@@ -36,12 +37,14 @@ Result<Located> parse(std::string_view text, const std::string& origin) {
   std::string key;
   bool too_deep = false;
   try {
+    // This pass discards the entries of the lists, because a callback makes keeping them take quadratic time.
     out.json = Json::parse(stream, [&](int depth, Json::parse_event_t event, Json& parsed) {
       if (depth > kMaxDepth) too_deep = true;
       if (event == Json::parse_event_t::key && depth == 1) key = parsed.get<std::string>();
       if (event == Json::parse_event_t::object_start && depth == 2) out.entries[key].push_back(reached() - 1);
-      return !too_deep;
+      return depth < 2;
     });
+    if (!too_deep) out.json = Json::parse(text);
   } catch (const Json::exception& error) {
     const std::size_t offset = reached();
     std::string cause = error.what();
@@ -81,10 +84,15 @@ Result<> place_nodes(const Json& nodes, const std::vector<PeerId>& ranks, Topolo
   }
   if (!is_placed) return {};
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, YamlDocument::parse("nodes: " + id_text(Json(peers)), ""));
-  spec->members.clear();
+  const std::vector<PeerSpec> labelled = std::exchange(spec->members, {});
   read_peer_list(document.root().find("nodes"), spec);
   const Result<> status = document.finish();
-  if (status) return {};
+  if (status) {
+    for (std::size_t rank = 0; rank < labelled.size(); ++rank)
+      spec->members[rank].name_may_be_host =
+          labelled[rank].name_may_be_host && spec->members[rank].host.empty();
+    return {};
+  }
   const std::string& message = status.error().message;  // its line and column are not those of the file
   return fail(status.error().code, message.substr(message.find_first_not_of(":0123456789 ")));
 }
@@ -231,12 +239,13 @@ class NodeLinkReader {
 }  // namespace
 
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin) {
-  return read_node_link(text, origin, std::nullopt);
+  GOSSAMER_TRY_ASSIGN(const std::string decoded, decode_text(std::string(text), origin));
+  return read_node_link(decoded, origin, {});
 }
 
-Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, RequestedRule rule) {
+Result<TopologySpec> read_node_link(std::string_view text, const std::string& origin, ImportRequest request) {
   GOSSAMER_TRY_ASSIGN(const Located located, parse(text, origin));
-  return NodeLinkReader(located, text, origin).read(rule);
+  return NodeLinkReader(located, text, origin).read(request.rule);
 }
 
 }  // namespace gossamer

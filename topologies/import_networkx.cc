@@ -37,7 +37,10 @@ Result<std::string> convert_to_json(const char* format, std::string_view text) {
   // `python -c` would import modules from the working directory, which may hold downloaded files.
   const std::string script =
       "import sys; sys.path = [p for p in sys.path if p]\n" + std::string(assets::kConvertGraphPy);
-  const char* arguments[] = {python.c_str(), "-c", script.c_str(), format, nullptr};
+  const std::string node_keys = nlohmann::json(kPlacementKeys).dump();
+  const std::string edges_max = std::to_string(kImportedEdgesMax);
+  const char* arguments[] = {python.c_str(),    "-c",   script.c_str(), format, node_keys.c_str(),
+                             edges_max.c_str(), nullptr};
   posix_spawn_file_actions_t actions;
   ::posix_spawn_file_actions_init(&actions);
   for (int i = 0; i < 3; ++i) ::posix_spawn_file_actions_adddup2(&actions, streams[i].number(), i);
@@ -64,10 +67,10 @@ Result<std::string> convert_to_json(const char* format, std::string_view text) {
 }
 
 Result<TopologySpec> import_with_networkx(const char* format, std::string_view text,
-                                          const std::string& origin, RequestedRule rule) {
+                                          const std::string& origin, ImportRequest request) {
   const auto json = convert_to_json(format, text);
   if (!json) return fail(origin, json.error());
-  auto spec = read_node_link(*json, "", rule);
+  auto spec = read_node_link(*json, "", request);
   if (spec) return spec;
   // Drop the line and column, which refer to the intermediate JSON.
   const std::string& message = spec.error().message;
@@ -77,42 +80,30 @@ Result<TopologySpec> import_with_networkx(const char* format, std::string_view t
 
 }  // namespace
 
-Result<TopologySpec> import_gml(std::string_view text, const std::string& origin) {
-  return read_gml(text, origin, std::nullopt);
+Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, ImportRequest request) {
+  return import_with_networkx("GML", text, origin, request);
 }
 
-Result<TopologySpec> import_graphml(std::string_view text, const std::string& origin) {
-  return read_graphml(text, origin, std::nullopt);
+Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, ImportRequest request) {
+  return import_with_networkx("GraphML", text, origin, request);
 }
 
-Result<TopologySpec> read_gml(std::string_view text, const std::string& origin, RequestedRule rule) {
-  return import_with_networkx("GML", text, origin, rule);
-}
-
-Result<TopologySpec> read_graphml(std::string_view text, const std::string& origin, RequestedRule rule) {
-  return import_with_networkx("GraphML", text, origin, rule);
-}
-
-Result<TopologySpec> read_matrices(std::string_view data, const std::string& origin, RequestedRule rule) {
-  const auto text = convert_to_json(".npy", data);
+Result<TopologySpec> read_npy(std::string_view bytes, const std::string& origin, ImportRequest request) {
+  const auto text = convert_to_json(".npy", bytes);
   if (!text) return fail(origin, text.error());
   const auto json = nlohmann::json::parse(*text, nullptr, false);
   if (!json.is_object())
     return fail(Errc::invalid_argument,
                 fmt::format("{}: Python printed something other than the matrices", origin));
-  TopologySpec spec;
-  spec.peers = json["peers"].get<std::size_t>();
-  spec.weights = rule.value_or(WeightRule::standard);
+  const auto peers = json["peers"].get<std::size_t>();
+  std::vector<GraphSpec> rounds;
   for (const auto& round : json["rounds"]) {
-    GraphSpec& graph = spec.schedule.emplace_back();
-    graph.directed = round["directed"].get<bool>();
-    for (const auto& edge : round["edges"])
-      graph.edges.push_back({edge[0].get<PeerId>(), edge[1].get<PeerId>(), edge[2].get<double>()});
-    if (const auto read = interpret_weights(&graph, spec.peers, rule); !read)
-      return fail(origin, read.error());
+    std::vector<EdgeSpec> entries;
+    for (const auto& entry : round)
+      entries.push_back({entry[0].get<PeerId>(), entry[1].get<PeerId>(), entry[2].get<double>()});
+    rounds.push_back(graph_of_matrix(std::move(entries), peers));
   }
-  if (const auto made = make_topology(spec); !made) return fail(origin, made.error());
-  return spec;
+  return finish_matrices(std::move(rounds), peers, {}, origin, request.rule);
 }
 
 }  // namespace gossamer

@@ -1,9 +1,9 @@
 # Graph families, mixing weights, file formats and analysis.
 topologies_lib = static_library('gossamer_topologies',
   'base_graph.cc', 'broken_links.cc', 'circulant.cc', 'explicit_graph.cc', 'families.cc', 'graph_rule.cc',
-  'grid.cc', 'import_common.cc', 'import_edge_list.cc', 'import_json.cc', 'import_networkx.cc', 'matcha.cc',
-  'matchings.cc', 'normalize.cc', 'one_peer.cc', 'random_graphs.cc', 'random_schedules.cc', 'repair.cc',
-  'spectrum.cc', 'topology_file.cc',
+  'grid.cc', 'import_common.cc', 'import_edge_list.cc', 'import_json.cc', 'import_matrix.cc',
+  'import_networkx.cc', 'matcha.cc', 'matchings.cc', 'normalize.cc', 'one_peer.cc', 'random_graphs.cc',
+  'random_schedules.cc', 'repair.cc', 'spectrum.cc', 'topology_file.cc', 'topology_keys.cc',
   'analysis/check.cc', 'analysis/check_report.cc', 'analysis/design.cc', 'analysis/draw.cc',
   'analysis/draw_layout.cc',
   'analysis/prediction.cc', 'analysis/step_time.cc',

@@ -22,9 +22,9 @@ void update_edge(std::vector<Neighbourhood>& peers, PeerId from, PeerId to, doub
 }
 
 // Replaces a nearly symmetric W with (W + W^T) / 2. Returns false for any other matrix.
-bool symmetrize(std::vector<Neighbourhood>& peers) {
-  const auto close = [](const Edge& a, const Edge& b) {
-    return a.peer == b.peer && std::abs(a.weight - b.weight) <= kInputTolerance;
+bool symmetrize(std::vector<Neighbourhood>& peers, double tolerance) {
+  const auto close = [tolerance](const Edge& a, const Edge& b) {
+    return a.peer == b.peer && std::abs(a.weight - b.weight) <= tolerance;
   };
   for (const Neighbourhood& peer : peers)
     if (!std::ranges::equal(peer.in, peer.out, close)) return false;
@@ -75,23 +75,23 @@ void balance_flows(std::vector<Neighbourhood>& peers) {
 
 }  // namespace
 
-void normalize_weights(std::vector<Neighbourhood>& peers, bool prefers_columns) {
+void normalize_weights(std::vector<Neighbourhood>& peers, bool prefers_columns, double tolerance) {
   double row_error = 0;
   double column_error = 0;
   for (const Neighbourhood& peer : peers) {
     row_error = std::max(row_error, std::abs(peer.self_weight + weight_sum(peer.in) - 1));
     column_error = std::max(column_error, std::abs(peer.self_weight + weight_sum(peer.out) - 1));
   }
-  const bool rows = row_error <= kInputTolerance;
-  const bool columns = column_error <= kInputTolerance;
+  const bool rows = row_error <= tolerance;
+  const bool columns = column_error <= tolerance;
   if (!(rows && row_error > kWeightTolerance) && !(columns && column_error > kWeightTolerance)) return;
-  if (rows && columns && !symmetrize(peers)) balance_flows(peers);
+  if (rows && columns && !symmetrize(peers, tolerance)) balance_flows(peers);
 
   // Self weights absorb the remaining error. Scaling all edges first keeps those that are zero from becoming
   // negative, and at zero if all peers have the same error.
   const bool by_columns = columns && (prefers_columns || !rows);
   const auto edges = by_columns ? &Neighbourhood::out : &Neighbourhood::in;
-  const auto is_zero = [](double weight) { return std::abs(weight) <= kInputTolerance; };
+  const auto is_zero = [tolerance](double weight) { return std::abs(weight) <= tolerance; };
   std::optional<double> scale;
   for (const Neighbourhood& peer : peers)
     if (is_zero(peer.self_weight)) scale = std::max(scale, std::optional(weight_sum(peer.*edges)));

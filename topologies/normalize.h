@@ -14,9 +14,10 @@ namespace gossamer {
 inline constexpr double kInputTolerance = 1e-5;
 
 // Makes a matrix, given as one Neighbourhood per peer, exactly row, column or doubly stochastic if it is
-// within kInputTolerance of that. A nearly symmetric matrix becomes symmetric in the process. No edges are
+// within `tolerance` of that. A nearly symmetric matrix becomes symmetric in the process. No edges are
 // added or removed, and a matrix without rounding error is left bitwise unchanged. If only the rows or only
 // the columns can be made exact, `prefers_columns` decides.
-void normalize_weights(std::vector<Neighbourhood>& peers, bool prefers_columns);
+void normalize_weights(std::vector<Neighbourhood>& peers, bool prefers_columns,
+                       double tolerance = kInputTolerance);
 
 }  // namespace gossamer

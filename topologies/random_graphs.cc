@@ -25,11 +25,21 @@ using Pairs = std::vector<std::pair<PeerId, PeerId>>;
 
 std::uint64_t key(PeerId a, PeerId b) { return std::uint64_t{std::min(a, b)} << 32 | std::max(a, b); }
 
+// Call it before drawing a graph with about this many edges.
+Result<> check_drawn_size(const char* family, std::size_t peers, double edges) {
+  constexpr std::size_t kEdgesMax = 20'000'000;
+  GOSSAMER_TRY(check_stored_size(family, peers));
+  if (edges <= kEdgesMax) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("{}: about {:.3g} edges exceed the limit of {}; use fewer peers or a sparser graph",
+                          family, edges, kEdgesMax));
+}
+
 // Returns the first connected sample. `draw` returns no edges if an attempt fails.
 template <class Draw>
-Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& request, Draw draw,
-                                                  const std::string& remedy) {
-  GOSSAMER_TRY(check_stored_size(family, request.peers));
+Result<std::unique_ptr<Topology>> first_connected(const char* family, const FamilyRequest& request,
+                                                  double mean_degree, Draw draw, const std::string& remedy) {
+  GOSSAMER_TRY(check_drawn_size(family, request.peers, static_cast<double>(request.peers) * mean_degree / 2));
   if (request.peers == 1)
     return apply_weights(family, std::make_unique<AdjacencyRule>(1, Pairs{}, false), request.weights);
   for (std::uint64_t attempt = 0; attempt < kAttempts; ++attempt) {
@@ -112,7 +122,7 @@ Result<std::unique_ptr<Topology>> make_regular(const FamilyRequest& request) {
   // For dense graphs, sample the complement, because edge swaps would rarely succeed.
   const std::size_t missing = request.peers - 1 - std::min(degree, request.peers - 1);
   return first_connected(
-      "random-regular", request,
+      "random-regular", request, static_cast<double>(degree),
       [&](Random& random) {
         if (degree <= missing) return regular_graph(request.peers, degree, random);
         const auto gaps = regular_graph(request.peers, missing, random);
@@ -126,7 +136,7 @@ Result<std::unique_ptr<Topology>> make_erdos_renyi(const FamilyRequest& request)
   const double threshold = request.peers > 1 ? std::log(n) / n : 0;
   const double p = request.number("probability", std::min(1.0, 2 * threshold));
   return first_connected(
-      "erdos-renyi", request,
+      "erdos-renyi", request, p * n,
       [&](Random& random) {
         // Skip non-edges with geometrically distributed jumps, so that the cost is proportional to the edge
         // count.
@@ -167,7 +177,7 @@ Result<std::unique_ptr<Topology>> make_small_world(const FamilyRequest& request)
                 fmt::format("small-world: nearest = {} is too large for {} peers; use at most {}", k,
                             request.peers, (request.peers - 1) / 2 * 2));
   return first_connected(
-      "small-world", request,
+      "small-world", request, static_cast<double>(k),
       [&](Random& random) {
         Pairs edges;
         std::unordered_set<std::uint64_t> seen;
@@ -203,7 +213,7 @@ Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& request) {
   const double threshold = std::sqrt(std::log(n) / (std::numbers::pi * n));
   const double radius = request.number("radius", 1.5 * threshold);
   return first_connected(
-      "geometric", request,
+      "geometric", request, std::min(1.0, std::numbers::pi * radius * radius) * n,
       [&](Random& random) {
         std::vector<std::pair<double, double>> points(request.peers);
         for (auto& [x, y] : points) {
@@ -228,9 +238,10 @@ Result<std::unique_ptr<Topology>> make_geometric(const FamilyRequest& request) {
 // symmetric part.
 Result<std::unique_ptr<Topology>> make_equistatic(const FamilyRequest& request) {
   GOSSAMER_TRY(reject_weight_rule("equistatic", request.weights, "equal for all offsets"));
-  GOSSAMER_TRY(check_stored_size("equistatic", request.peers));
   const std::size_t n = request.peers;
   const double draws = request.number("offsets", static_cast<double>(2 * std::bit_width(n - 1)));
+  const auto peers = static_cast<double>(n);
+  GOSSAMER_TRY(check_drawn_size("equistatic", n, peers * std::min(2 * draws, peers)));
   const double weight = static_cast<double>(n - 1) / static_cast<double>(n) / draws;
   std::map<std::size_t, double> weights;  // by offset
   // The graph is connected if the offsets have no common divisor with n.

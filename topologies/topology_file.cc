@@ -6,14 +6,20 @@
 #include <array>
 #include <cctype>
 #include <filesystem>
+#include <map>
+#include <set>
+#include <unordered_map>
+#include <unordered_set>
 
 #include "base/file.h"
 #include "base/nearest.h"
 #include "base/text.h"
+#include "base/text_file.h"
 #include "base/yaml.h"
 #include "topologies/explicit_graph.h"
 #include "topologies/family.h"
 #include "topologies/import_common.h"
+#include "topologies/topology_keys.h"
 
 namespace gossamer {
 namespace {
@@ -21,6 +27,7 @@ namespace {
 constexpr std::uint64_t kMaxPeers = std::uint64_t{1} << 31;
 
 constexpr std::uint64_t kMaxSlots = 1024;
+constexpr std::size_t kMaxListedPeers = std::size_t{1} << 20;  // including their slots
 
 bool is_numeric(std::string_view text) {
   return std::ranges::all_of(text, [](unsigned char c) { return std::isdigit(c); });
@@ -65,33 +72,52 @@ PeerSpec peer_in_slot(PeerSpec entry, std::size_t slot, std::size_t slots) {
   return entry;
 }
 
-void add_peer(const YamlValue& item, PeerSpec peer, std::vector<PeerSpec>* members) {
-  if (peer.name.empty()) peer.name = default_peer_name(static_cast<PeerId>(members->size()));
-  if (is_numeric(peer.name)) item.fail("a numeric peer name would be confused with a rank; add a letter");
-  for (const PeerSpec& other : *members) {
-    if (other.name == peer.name) item.fail(fmt::format("two peers are named {}; rename one", peer.name));
-    if (peer.port != 0 && peer.port == other.port && !peer.host.empty() && peer.host == other.host)
-      item.map().find("port").fail(
-          fmt::format("peer {} already uses this port on {}; choose another one", other.name, peer.host));
+// Collects the peers of a list, whose names and ports must differ.
+class PeerList {
+ public:
+  explicit PeerList(std::vector<PeerSpec>* members) : members_(*members) {}
+
+  void add(const YamlValue& item, PeerSpec peer) {
+    if (peer.name.empty()) peer.name = default_peer_name(static_cast<PeerId>(members_.size()));
+    if (is_numeric(peer.name)) item.fail("a numeric peer name would be confused with a rank; add a letter");
+    if (!names_.insert(peer.name).second)
+      item.fail(fmt::format("two peers are named {}; rename one", peer.name));
+    if (peer.port != 0 && !peer.host.empty()) {
+      const auto [user, is_new] = port_users_.try_emplace({peer.host, peer.port}, peer.name);
+      if (!is_new)
+        item.map().find("port").fail(
+            fmt::format("peer {} already uses this port on {}; choose another one", user->second, peer.host));
+    }
+    members_.push_back(std::move(peer));
   }
-  members->push_back(std::move(peer));
-}
+
+ private:
+  std::vector<PeerSpec>& members_;
+  std::unordered_set<std::string> names_;
+  std::map<std::pair<std::string, std::uint16_t>, std::string> port_users_;
+};
+
+// Whether `map` has the keys 0, 1 and so on, each with the neighbours of that rank.
+bool lists_neighbours(const YamlMap& map) { return map.has("0"); }
 
 // Whether `map` has a graph of its own that is not overridden by `file`.
 bool replaces_graph(const YamlMap& map, const YamlValue& file) {
-  return std::ranges::any_of(std::array{"family", "edges", "graph", "schedule"}, [&](const char* key) {
+  return std::ranges::any_of(std::array{"family", "edges", "graph", "schedule", "0"}, [&](const char* key) {
     return map.has(key) && map.find(key).layer() >= file.layer();
   });
 }
 
-Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule);
+Result<TopologySpec> load_as_requested(const std::string& path, ImportRequest request);
 
-// Returns the weight rule for the graph of `file`. read_requests() reports an invalid one.
-RequestedRule requested_rule(const YamlMap& map, const YamlValue& file) {
-  const YamlValue weights = map.find("weights");
-  if (replaces_graph(map, file) || !weights.is_scalar() || weights.layer() < file.layer())
-    return std::nullopt;
-  return weight_rule(weights.text());
+// Returns what the keys next to `file` say about its graph. read_requests() reports an invalid weight rule.
+ImportRequest import_request(const YamlMap& map, const YamlValue& file) {
+  ImportRequest request;
+  if (replaces_graph(map, file)) return request;
+  if (const YamlValue weights = map.find("weights"); weights.is_scalar() && weights.layer() >= file.layer())
+    request.rule = weight_rule(weights.text());
+  if (const YamlValue directed = map.find("directed"); directed.present() && directed.layer() >= file.layer())
+    request.directed = directed.boolean();
+  return request;
 }
 
 // Loads `file`, and applies the peer count next to it.
@@ -99,7 +125,7 @@ std::optional<TopologySpec> read_referenced_file(const YamlMap& map, const std::
   const YamlValue file = map.find("file");
   const YamlValue peers = map.find("peers");
   auto loaded =
-      load_with_rule((std::filesystem::path(directory) / file.text()).string(), requested_rule(map, file));
+      load_as_requested((std::filesystem::path(directory) / file.text()).string(), import_request(map, file));
   if (!loaded) {
     file.fail(loaded.error().message, loaded.error().code);
     return std::nullopt;
@@ -132,23 +158,32 @@ void read_requests(const YamlMap& map, std::uint32_t min_layer, TopologySpec* sp
     spec->allow_disconnected = allow.boolean();
 }
 
-PeerId read_endpoint(const YamlValue& value, const TopologySpec& spec) {
+using RanksByName = std::unordered_map<std::string_view, PeerId>;
+
+// Returns nothing for an unknown name.
+std::optional<PeerId> read_endpoint(const YamlValue& value, const TopologySpec& spec,
+                                    const RanksByName& ranks) {
   if (value.is_scalar()) {
     const std::string text = value.text();
-    for (std::size_t i = 0; i < spec.members.size(); ++i)
-      if (spec.members[i].name == text) return static_cast<PeerId>(i);
+    if (const auto named = ranks.find(text); named != ranks.end()) return named->second;
     if (spec.members.empty() && !text.empty() && std::isalpha(static_cast<unsigned char>(text.front()))) {
       value.fail(fmt::format("unknown peer {}; list the names under `peers`, or use ranks from 0", text));
-      return 0;
+      return std::nullopt;
     }
     if (!spec.members.empty() && !is_numeric(text)) {
       std::vector<std::string> names;
       for (const auto& member : spec.members) names.push_back(member.name);
       value.fail(fmt::format("unknown peer {}; {}", text, suggestion(text, names)));
-      return 0;
+      return std::nullopt;
     }
   }
   return static_cast<PeerId>(value.count({.min = 0, .max = kMaxPeers - 1}));
+}
+
+RanksByName ranks_by_name(const TopologySpec& spec) {
+  RanksByName ranks;
+  for (const PeerSpec& peer : spec.members) ranks.emplace(peer.name, static_cast<PeerId>(ranks.size()));
+  return ranks;
 }
 
 void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* graph) {
@@ -157,6 +192,7 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
     return;
   }
   const auto items = list.items();
+  const RanksByName ranks = ranks_by_name(spec);
   graph->edges.reserve(items.size());
   for (const auto& item : items) {
     const auto parts = item.is_list() ? item.items() : std::vector<YamlValue>{};
@@ -164,13 +200,46 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
       item.fail("expected [from, to] or [from, to, weight]");
       return;
     }
-    EdgeSpec edge{read_endpoint(parts[0], spec), read_endpoint(parts[1], spec), std::nullopt};
+    const std::optional<PeerId> from = read_endpoint(parts[0], spec, ranks);
+    const std::optional<PeerId> to = read_endpoint(parts[1], spec, ranks);
+    if (!from || !to) return;
+    EdgeSpec edge{*from, *to, std::nullopt};
     if (parts.size() == 3) edge.weight = parts[2].number();
     graph->edges.push_back(edge);
   }
   if (spec.peers == 0) return;
   if (const auto problem = check_edges(*graph, spec.peers, spec.weights, spec.members))
     items[problem->index].fail(problem->message);
+}
+
+// Returns the values of the keys 0, 1 and so on.
+std::vector<YamlValue> neighbour_lists(const YamlMap& map) {
+  std::vector<YamlValue> lists;
+  for (YamlValue list = map.find("0"); list.present(); list = map.find(std::to_string(lists.size())))
+    lists.push_back(list);
+  return lists;
+}
+
+// A rank sends to the neighbours that it lists. Unless `directed` says otherwise, the graph is undirected if
+// they all list it too.
+void read_neighbours(const YamlMap& map, const TopologySpec& spec, GraphSpec* graph) {
+  const std::vector<YamlValue> lists = neighbour_lists(map);
+  if (lists.size() != spec.peers)
+    map.fail(
+        fmt::format("neighbours are listed for the ranks 0 to {}, but there are {} peers; list them for "
+                    "every rank from 0, and use as many peers",
+                    lists.size() - 1, spec.peers));
+  std::set<std::pair<PeerId, PeerId>> edges;
+  for (PeerId rank = 0; rank < lists.size(); ++rank)
+    for (const YamlValue& item : lists[rank].items()) {
+      const auto neighbour = static_cast<PeerId>(item.count({.min = 0, .max = lists.size() - 1}));
+      if (neighbour != rank) edges.emplace(rank, neighbour);  // a peer always keeps a part of its own model
+    }
+  const auto has_reverse = [&](const auto& edge) { return edges.contains({edge.second, edge.first}); };
+  graph->directed = map.boolean("directed", !std::ranges::all_of(edges, has_reverse));
+  for (const auto& edge : edges)
+    if (graph->directed || edge.first < edge.second || !has_reverse(edge))
+      graph->edges.push_back({edge.first, edge.second, std::nullopt});
 }
 
 void read_family(const YamlMap& map, GraphSpec* graph) {
@@ -210,10 +279,14 @@ void read_family(const YamlMap& map, GraphSpec* graph) {
     }
 }
 
-// Reads one graph from a mapping that has either `family` and its options, or `edges`.
+// Reads one graph from a mapping that has `family` and its options, `edges`, or lists of neighbours.
 GraphSpec read_graph(const YamlMap& map, const TopologySpec& spec, bool in_schedule) {
   GraphSpec graph;
-  if (map.has("family")) {
+  if (lists_neighbours(map)) {
+    read_neighbours(map, spec, &graph);
+    for (const char* key : {"family", "edges"})
+      map.inapplicable(key, "0", "cannot be combined with lists of neighbours; remove one of them");
+  } else if (map.has("family")) {
     read_family(map, &graph);
     map.inapplicable("edges", "family",
                      "a graph must have either a family or an edge list, not both; remove one");
@@ -245,26 +318,44 @@ bool leaves_directory(const std::filesystem::path& directory, const std::filesys
   return error || std::mismatch(root.begin(), root.end(), target.begin(), target.end()).first != root.end();
 }
 
-using Import = Result<TopologySpec> (*)(std::string_view, const std::string&, RequestedRule);
+// The limits keep the memory of an import below about 4 GB.
+constexpr std::size_t kMarkupBytesMax = std::size_t{32} << 20;
+constexpr std::size_t kTableBytesMax = std::size_t{256} << 20;
+
+struct ImportFormat {
+  std::string_view extension;
+  Result<TopologySpec> (*read)(std::string_view contents, const std::string& origin, ImportRequest request);
+  std::size_t bytes_max;
+  bool is_text = true;
+  bool has_edge_lists = false;
+};
+
+constexpr ImportFormat kImportFormats[] = {
+    {".json", read_node_link, kMarkupBytesMax},
+    {".gml", read_gml, kMarkupBytesMax},
+    {".graphml", read_graphml, kMarkupBytesMax},
+    {.extension = ".npy", .read = read_npy, .bytes_max = kTableBytesMax, .is_text = false},
+    {.extension = ".edges", .read = read_edge_list, .bytes_max = kTableBytesMax, .has_edge_lists = true},
+    {.extension = ".csv", .read = read_table, .bytes_max = kTableBytesMax, .has_edge_lists = true},
+    {.extension = ".tsv", .read = read_table, .bytes_max = kTableBytesMax, .has_edge_lists = true},
+    {.extension = ".txt", .read = read_table, .bytes_max = kTableBytesMax, .has_edge_lists = true},
+};
 
 // Returns null if no importer reads files with this extension.
-Import importer_for(const std::string& extension) {
-  if (extension == ".json") return read_node_link;
-  if (extension == ".edges") return read_edge_list;
-  if (extension == ".gml") return read_gml;
-  if (extension == ".graphml") return read_graphml;
-  if (extension == ".npy") return read_matrices;
-  return nullptr;
+const ImportFormat* import_format(const std::string& extension) {
+  const auto found = std::ranges::find(kImportFormats, extension, &ImportFormat::extension);
+  return found == std::end(kImportFormats) ? nullptr : found;
 }
 
 Result<TopologySpec> load_yaml(const std::string& path) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_text_file(path, kYamlBytesMax));
   return parse_topology_yaml(text, path, std::filesystem::path(path).parent_path().string());
 }
 
-Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule) {
+Result<TopologySpec> load_as_requested(const std::string& path, ImportRequest request) {
   const std::string extension = extension_of(path);
   if (extension == ".yaml" || extension == ".yml") {
+    if (request.directed) return direction_is_fixed(path);
     // A YAML file can refer to another one with `file`, which recurses into this function.
     constexpr int kMaxDepth = 8;
     thread_local int depth = 0;
@@ -283,14 +374,18 @@ Result<TopologySpec> load_with_rule(const std::string& path, RequestedRule rule)
         fmt::format("{}: a Slurm topology describes the network, not the gossip graph; refer to it from "
                     "a network file, and pass that to `gossamer topology design --network`",
                     path));
-  const Import import = importer_for(extension);
-  if (import == nullptr)
-    return fail(Errc::invalid_argument, fmt::format("{}: unsupported topology file extension {}; use .yaml, "
-                                                    ".gml, .graphml, .npy, .json (networkx.node_link_data) "
-                                                    "or .edges (networkx.write_edgelist)",
-                                                    path, extension.empty() ? "(none)" : extension));
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path));
-  return import(text, path, rule);
+  const ImportFormat* const format = import_format(extension);
+  if (format == nullptr)
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{}: unsupported topology file extension {}; use .yaml, .gml, .graphml, .npy, .json "
+                    "(networkx.node_link_data), .edges (networkx.write_edgelist), or .csv, .tsv or .txt "
+                    "(a matrix, or an edge list with a header)",
+                    path, extension.empty() ? "(none)" : extension));
+  if (request.directed && !format->has_edge_lists) return direction_is_fixed(path);
+  GOSSAMER_TRY_ASSIGN(const std::string contents, format->is_text ? read_text_file(path, format->bytes_max)
+                                                                  : read_file(path, format->bytes_max));
+  return format->read(contents, path, request);
 }
 
 // Returns a family and its options as a YAML flow mapping, without the closing brace.
@@ -341,6 +436,7 @@ std::string schedule_yaml(std::span<const GraphSpec> schedule) {
 }
 
 std::string peer_yaml(const PeerSpec& peer) {
+  if (peer.name_may_be_host && !peer.is_placed()) return yaml_text(peer.name);
   std::string text = fmt::format("{{name: {}", yaml_text(peer.name));
   if (!peer.host.empty()) text += fmt::format(", host: {}", yaml_text(peer.host));
   if (peer.port != 0) text += fmt::format(", port: {}", peer.port);
@@ -379,14 +475,14 @@ void read_peer_list(const YamlValue& value, TopologySpec* spec) {
     spec->peers = value.count({.min = 1, .max = kMaxPeers});
     return;
   }
+  PeerList peers(&spec->members);
   for (const YamlValue& item : value.items()) {
+    if (spec->members.size() >= kMaxListedPeers) {
+      item.fail(fmt::format("the list exceeds the limit of {} peers; give a count instead", kMaxListedPeers));
+      break;
+    }
     if (!item.is_map()) {
-      if (item.text().find_first_of(".:@") != std::string::npos)
-        item.fail(
-            fmt::format("{0} would only name a peer on this machine; write {{host: HOST, port: PORT}} to "
-                        "start it elsewhere, or {{name: \"{0}\"}} to keep the name",
-                        item.text()));
-      add_peer(item, {.name = item.text()}, &spec->members);
+      peers.add(item, labelled_peer(item.text()));
       continue;
     }
     const YamlMap map = item.map();
@@ -398,8 +494,7 @@ void read_peer_list(const YamlValue& value, TopologySpec* spec) {
     if (entry.port != 0 && entry.port + slots > 65536)
       map.find("port").fail(
           fmt::format("leaves no room for {} consecutive ports; choose a lower one", slots));
-    for (std::size_t slot = 0; slot < slots; ++slot)
-      add_peer(item, peer_in_slot(entry, slot, slots), &spec->members);
+    for (std::size_t slot = 0; slot < slots; ++slot) peers.add(item, peer_in_slot(entry, slot, slots));
   }
   if (value.items().empty()) value.fail("the list of peers is empty; add at least one");
   spec->peers = spec->members.size();
@@ -419,7 +514,9 @@ std::vector<double> shares_of(const TopologySpec& spec) {
 
 TopologySpec read_topology_peers(const YamlMap& map, const std::string& directory) {
   TopologySpec spec;
-  if (!map.has("file")) {
+  if (!map.has("file") && !map.has("peers")) {
+    spec.peers = neighbour_lists(map).size();
+  } else if (!map.has("file")) {
     read_peer_list(map.find("peers"), &spec);
   } else if (auto loaded = read_referenced_file(map, directory)) {
     spec.peers = loaded->peers;
@@ -429,6 +526,7 @@ TopologySpec read_topology_peers(const YamlMap& map, const std::string& director
 }
 
 TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
+  reject_misspelled_topology_keys(map);
   const YamlValue file = map.find("file");
   if (file.present() && !replaces_graph(map, file)) {
     for (const auto* key : {"name", "graph", "schedule", "family", "edges", "matcha", "seed"})
@@ -443,7 +541,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
     if (const auto made = make_topology(*loaded); !made) map.fail(made.error().message);
     return *std::move(loaded);
   }
-  if (!file.present()) map.require("peers");
+  if (!file.present() && !lists_neighbours(map)) map.require("peers");
   TopologySpec spec = read_topology_peers(map, directory);
   spec.name = map.text("name", "");
   spec.seed = map.count("seed", 1);
@@ -451,7 +549,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   int forms = 0;
   if (map.has("graph")) ++forms;
   if (map.has("schedule")) ++forms;
-  if (map.has("family") || map.has("edges")) ++forms;
+  if (map.has("family") || map.has("edges") || lists_neighbours(map)) ++forms;
   if (forms == 0) map.require("graph", "add graph: {family: ring}, edges or a schedule");
   if (forms > 1) {
     map.fail("graph, schedule and a top-level family or edges are mutually exclusive; keep one");
@@ -463,7 +561,7 @@ TopologySpec read_topology(const YamlMap& map, const std::string& directory) {
   } else {
     spec.schedule.push_back(read_graph(map.has("graph") ? map.map("graph") : map, spec, false));
   }
-  for (const char* graph : {"family", "edges", "graph", "schedule"})
+  for (const char* graph : {"family", "edges", "graph", "schedule", "0"})
     if (map.has(graph) && !uses_seed(spec))
       map.inapplicable("seed", graph, "applies only to random families and matcha; remove it");
   // Validate the topology as a whole: shape, stochasticity and connectivity of random families. Earlier
@@ -487,17 +585,18 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
   return spec;
 }
 
-Result<TopologySpec> load_topology(const std::string& path) { return load_with_rule(path, std::nullopt); }
+Result<TopologySpec> load_topology(const std::string& path) { return load_as_requested(path, {}); }
 
 bool is_topology_file(const std::string& path) {
   const std::string extension = extension_of(path);
-  if (extension == ".edges" || extension == ".gml" || extension == ".graphml" || extension == ".npy")
-    return true;
+  if (extension != ".json" && import_format(extension) != nullptr) return true;
   std::error_code error;
   if (!std::filesystem::is_regular_file(path, error)) return false;  // a pipe can be read only once
-  const auto document = YamlDocument::parse(read_file(path).value_or(""), path);
-  return document && document->top().is_map() &&
-         document->root().has(extension == ".json" ? "nodes" : "peers");
+  // If the file cannot be read or parsed, loading it as a config reports that.
+  const auto document = YamlDocument::parse(read_text_file(path, kYamlBytesMax).value_or(""), path);
+  if (!document || !document->top().is_map()) return false;
+  const YamlMap map = document->root();
+  return extension == ".json" ? map.has("nodes") : map.has("peers") || lists_neighbours(map);
 }
 
 Result<std::vector<YamlEntry>> yaml_entries(const TopologySpec& spec) {

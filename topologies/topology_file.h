@@ -20,11 +20,12 @@ class YamlMap;
 class YamlValue;
 
 // Loads and validates a topology. The extension selects the format: .yaml or .yml, .json (networkx
-// node-link), .edges (edge list), .gml, .graphml or .npy (mixing matrices).
+// node-link), .edges (edge list), .gml, .graphml, .npy (mixing matrices), or .csv, .tsv and .txt (a matrix,
+// or an edge list with a header).
 Result<TopologySpec> load_topology(const std::string& path);
 
-// Distinguishes topology files from config files. Returns true for .edges, .gml, .graphml and .npy files,
-// and for a file with the top-level key `peers` (`nodes` in JSON), which no config file has.
+// Distinguishes topology files from config files. Returns true for all formats but YAML and JSON, and
+// for a file with the top-level key `peers` (`nodes` in JSON) or `0`, which no config file has.
 bool is_topology_file(const std::string& path);
 
 // Reads the root mapping of a topology file, or the `topology` section of a config file. {file: PATH} loads
@@ -62,8 +63,5 @@ Result<TopologySpec> parse_topology_yaml(std::string_view text, const std::strin
                                          const std::string& directory);
 Result<TopologySpec> import_node_link(std::string_view text, const std::string& origin);
 Result<TopologySpec> import_edge_list(std::string_view text, const std::string& origin);
-// These two require Python with networkx at run time.
-Result<TopologySpec> import_gml(std::string_view text, const std::string& origin);
-Result<TopologySpec> import_graphml(std::string_view text, const std::string& origin);
 
 }  // namespace gossamer

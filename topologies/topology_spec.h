@@ -42,6 +42,8 @@ struct PeerSpec {
   std::vector<std::string> gpus = {};  // one per process, as in CUDA_VISIBLE_DEVICES; empty if not assigned
   std::map<std::string, std::string> env = {};  // variables of its processes
   std::optional<double> share = {};             // of each step's micro-batches, relative to the other peers
+  // The name is a label such as n1.example.org, and the file does not say whether that is also the host.
+  bool name_may_be_host = false;
 
   // Whether anything but the name is set.
   bool is_placed() const { return !host.empty() || port != 0 || !gpus.empty() || !env.empty() || share; }

@@ -4,6 +4,7 @@
 #include <cstdlib>
 #include <string>
 
+#include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
 using namespace gossamer;
@@ -15,7 +16,10 @@ extern "C" int LLVMFuzzerTestOneInput(const std::uint8_t* data, std::size_t size
     switch (data[0] % 3) {
       case 0: return parse_topology_yaml(text, "fuzz.yaml", "/nonexistent");
       case 1: return import_node_link(text, "fuzz.json");
-      default: return import_edge_list(text, "fuzz.edges");
+      default:
+        return import_edge_list(text, "fuzz.edges").or_else([&](const Error&) {
+          return read_table(text, "fuzz.csv", {});
+        });
     }
   }();
   if (!parsed) {

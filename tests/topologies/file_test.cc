@@ -298,7 +298,7 @@ TEST(EdgeList, RejectsMalformedLines) {
       {"0 1 {'weight': 'heavy'}\n", "f:1:16:", "not a valid weight"},
       {"0 1 {'weight': 0.5\n", "f:1:1:", "unbalanced"},
       {"0 1 {0.5}\n", "f:1:5:", "expected a dict"},
-      {"source,target\n0,1\n", "f:2:1:", "column headers"},
+      {"u,v\n0,1\n", "f:2:1:", "column headers"},
       {"0 1 heavy\n", "f:1:5:", "not a valid weight"},
       {"0 1 0.7\n1 2 0.7\n", "f:", "more than 1"},
       {"0 1 0.5\n1 0 0.25\n", "f:2:1:", "opposite direction"},
@@ -395,7 +395,7 @@ TEST(Import, SurvivesCorruptInput) {
 TEST(LoadTopology, SelectsFormatByExtension) {
   const Directory directory;
   EXPECT_EQ(expect_ok(load_topology(directory.write("a.YML", "{peers: 3, family: ring}"))).peers, 3u);
-  for (const auto& name : {"a.txt", "a.gexf", "noextension"}) {
+  for (const auto& name : {"a.xlsx", "a.gexf", "noextension"}) {
     const auto spec = load_topology(directory.write(name, "3\n"));
     ASSERT_FALSE(spec);
     EXPECT_NE(spec.error().message.find("node_link_data"), std::string::npos);

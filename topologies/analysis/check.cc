@@ -16,6 +16,8 @@ namespace gossamer {
 namespace {
 
 constexpr std::size_t kMaxEdges = 40'000'000;
+constexpr std::size_t kMaxPeerRounds = 20'000'000;  // peers times rounds
+constexpr std::size_t kMaxPeriod = 100'000;
 
 // Returns how many rounds of an aperiodic schedule to sample. Small graphs vary most between rounds, and can
 // afford the most.
@@ -126,11 +128,18 @@ class TopologyChecker {
     report_.peers = n_;
     report_.period = topology_.period();
     report_.window = report_.period != 0 ? report_.period : sample_size(topology_);
+    if (report_.period > kMaxPeriod)
+      return fail(
+          Errc::unsupported,
+          fmt::format("{} repeats after {} rounds, which exceeds the limit of {} for the analysis; check "
+                      "it with fewer `rounds`, or check its graphs one by one",
+                      report_.name, report_.period, kMaxPeriod));
+    if (n_ > kMaxPeerRounds) return too_large();  // even a closed form takes time for each peer
     properties_ = topology_.properties();
-    const bool too_many =
-        properties_.degree && *properties_.degree > kMaxEdges / n_ / std::max<std::size_t>(report_.window, 1);
-    const bool known = properties_.beta && properties_.symmetric && properties_.bipartite &&
-                       properties_.connected && properties_.doubly_stochastic;
+    const bool too_many = n_ > kMaxPeerRounds / report_.window ||
+                          properties_.degree.value_or(0) > kMaxEdges / n_ / report_.window;
+    const bool known = properties_.degree && properties_.beta && properties_.symmetric &&
+                       properties_.bipartite && properties_.connected && properties_.doubly_stochastic;
     if (!options_.use_theory) properties_ = {};
     if (too_many && known && options_.use_theory) {
       structure_from_theory();
@@ -164,10 +173,12 @@ class TopologyChecker {
 
  private:
   Failure too_large() const {
-    return fail(Errc::unsupported,
-                fmt::format("{} with {} peers is too large to analyse (more than {} edges in {} rounds); "
-                            "check it with fewer peers",
-                            report_.name, n_, kMaxEdges, report_.window));
+    return fail(
+        Errc::unsupported,
+        fmt::format(
+            "{} with {} peers is too large to analyse (more than {} edges or {} self weights in {} rounds); "
+            "check it with fewer peers",
+            report_.name, n_, kMaxEdges, kMaxPeerRounds, report_.window));
   }
 
   void structure_from_theory() {

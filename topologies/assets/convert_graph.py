@@ -1,6 +1,7 @@
 """Converts a file on standard input to JSON. Embedded in import_networkx.cc.
 
-GML and GraphML become node-link data, and the matrices of a .npy file become edge lists.
+GML and GraphML become node-link data, and the matrices of a .npy file become lists of their entries.
+The arguments are the format, the attributes that nodes keep as JSON, and the largest number of edges.
 """
 
 import io
@@ -9,6 +10,8 @@ import re
 import sys
 
 FILE_FORMAT = sys.argv[1]
+NODE_KEYS = json.loads(sys.argv[2])
+EDGES_MAX = int(sys.argv[3])
 
 try:
     if FILE_FORMAT == ".npy":
@@ -20,11 +23,7 @@ except ImportError:
     sys.exit(f"reading {FILE_FORMAT} requires {package}; run `{sys.executable} -m pip install {package}`")
 
 
-def read_gml(data: bytes) -> "nx.Graph":
-    try:
-        text = data.decode("utf-8-sig")
-    except UnicodeDecodeError:
-        text = data.decode("latin-1")
+def read_gml(text: str) -> "nx.Graph":
     # Published network maps often have parallel links without declaring a multigraph, and repeated labels.
     text = re.sub(r"(?m)^\s*graph\s*\[", r"\g<0> multigraph 1 ", text, count=1)
     graph = nx.parse_gml(text, label=None)
@@ -34,13 +33,14 @@ def read_gml(data: bytes) -> "nx.Graph":
 
 def to_node_link(graph: "nx.Graph") -> dict:
     default = graph.graph.get("edge_default", {}).get("weight")
+    node_default = graph.graph.get("node_default", {})
     rule = graph.graph.get("weights")
     return {
         "directed": graph.is_directed(),
         "multigraph": graph.is_multigraph(),
         "graph": {"name": graph.name, "weights": rule if isinstance(rule, str) else None},
         "nodes": [
-            {"id": node} | {key: data[key] for key in ("host", "port", "gpu", "env", "slots") if key in data}
+            {"id": node} | {key: value for key, value in (node_default | data).items() if key in NODE_KEYS}
             for node, data in graph.nodes(data=True)
         ],
         "edges": [
@@ -49,28 +49,27 @@ def to_node_link(graph: "nx.Graph") -> dict:
     }
 
 
-def to_edge_lists(array: "np.ndarray") -> dict:
+def to_entries(array: "np.ndarray") -> dict:
     if array.ndim not in (2, 3) or array.shape[-1] != array.shape[-2] or not array.size:
         raise ValueError(f"expected the shape (peers, peers) or (rounds, peers, peers), got {array.shape}")
     peers, rounds = array.shape[-1], []
-    for matrix in array.astype(float, casting="same_kind").reshape(-1, peers, peers):
-        directed = bool((matrix != matrix.T).any())
-        # Zeros on the diagonal are kept, because the runtime would fill in a missing self weight.
-        used = (matrix != 0) | np.eye(peers, dtype=bool)
-        if not directed:
-            used = np.tril(used)
-        pairs = np.argwhere(used.T).tolist()
-        edges = [[sender, receiver, float(matrix[receiver, sender])] for sender, receiver in pairs]
-        rounds.append({"directed": directed, "edges": edges})
+    if max(np.count_nonzero(array), array.size // peers) > EDGES_MAX:
+        raise ValueError(
+            f"the graph exceeds the limit of {EDGES_MAX} edges; use a sparser graph, or a family"
+        )
+    for matrix in array.reshape(-1, peers, peers):
+        receivers, senders = matrix.nonzero()
+        weights = matrix[receivers, senders].astype(float, casting="same_kind")
+        rounds.append(list(zip(senders.tolist(), receivers.tolist(), weights.tolist(), strict=True)))
     return {"peers": peers, "rounds": rounds}
 
 
 def convert(data: bytes) -> dict:
     if FILE_FORMAT == ".npy":
-        return to_edge_lists(np.lib.format.read_array(io.BytesIO(data)))
+        return to_entries(np.lib.format.read_array(io.BytesIO(data)))
     if FILE_FORMAT == "GML":
-        return to_node_link(read_gml(data))
-    return to_node_link(nx.read_graphml(io.BytesIO(data)))
+        return to_node_link(read_gml(data.decode()))
+    return to_node_link(nx.parse_graphml(data.decode()))
 
 
 def main() -> None:

@@ -1,6 +1,6 @@
 """Communication graphs.
 
-Python converts matrices and networkx graphs; the C++ library does everything else.
+``graph_sources`` converts matrices and networkx graphs; the C++ library does everything else.
 """
 
 from __future__ import annotations
@@ -9,20 +9,19 @@ import copy
 import functools
 import hashlib
 import json
-import math
 import os
-import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy
 from numpy.typing import NDArray
 
-from .._core import PLACEMENT_KEYS, WEIGHT_RULES, Group, interpret_weights, parse_yaml
+from .._core import Group, read_yaml
 from .._core import Topology as NativeTopology
 from .errors import ConfigError
-from .validate import load_network, to_json, to_plain, typed
+from .graph_sources import dump_section, is_graph, is_sparse, rounds_to_section, section_of
+from .validate import load_network, to_plain
 
 if TYPE_CHECKING:
     import networkx
@@ -40,11 +39,12 @@ class Topology:
     ``source`` is one of the following:
 
     - The name of a family, such as ``"ring"``.
-    - A topology file, or a ``.npy`` file with matrices. It is read immediately.
+    - A topology file, or a file with a graph, an edge list or matrices. It is read immediately.
     - A dict with the keys of a topology file.
+    - A dict from each rank to the ranks that it sends to, such as ``{0: [1, 2], 1: [0], 2: [0]}``.
     - A networkx graph, whose edges point from sender to receiver. Nodes 0 to n - 1 are the ranks;
       other nodes are ranked in insertion order. Strings become the peers' names, and the node
-      attributes ``host``, ``port``, ``gpu`` and ``env`` place the peers, as in a topology file.
+      attributes ``host``, ``port``, ``gpu``, ``env`` and ``share`` are those of a topology file.
       The edge attribute ``weight`` is the mixing weight; a rule such as ``weights="metropolis"``
       replaces it, and may also be an attribute of the graph. Results show the graph's ``name`` with
       a hash of its edges, unless you pass ``name``.
@@ -62,8 +62,8 @@ class Topology:
         source: The graph, in one of the forms above.
         peers: The number of peers. A family without it adapts to the run, but cannot be analysed.
         rounds: For a function, and required there: the number of rounds to evaluate.
-        **options: Further keys of a topology file, such as ``weights``, ``seed``, ``name`` or the options of
-            the family.
+        **options: Further keys of a topology file, such as ``weights``, ``directed``, ``seed``, ``name`` or
+            the options of the family.
 
     Raises:
         ConfigError: The graph, its weights or an option is invalid.
@@ -87,26 +87,26 @@ class Topology:
         if "file" in section:
             self._label = Path(section["file"]).stem
             requests = {key: options[key] for key in ("weights", "allow_disconnected") if key in options}
-            section = _section_of(NativeTopology(_to_json(section | requests)))
-        size = section.get("peers", peers)
-        if isinstance(size, list):
-            size = len(size)
+            if "directed" in options:  # it says how to read the file
+                requests["directed"] = options.pop("directed")
+            section = _resolve(NativeTopology(dump_section(section | requests)), section)
+        size = _count_peers(section.get("peers", peers))
         if peers is not None:
             if size != peers:
                 raise ConfigError(f"the topology has {size} nodes, not {peers}; use one node per peer")
             section = {"peers": peers, **section}
-        self._section = _to_json(section | options)
+        self._section = dump_section(section | options)
         self._is_sized = size is not None
         if self._is_sized:
             _ = self._native  # validates it
-        if _is_graph(source) and source.name:
+        if is_graph(source) and source.name:
             # networkx keeps the name when a graph is edited, so the name alone would merge different runs.
             self._label = f"{source.name} ({self._digest()})"
         elif callable(source):
             self._label = f"{topology_label(source)} ({self._digest()})"
 
     def _digest(self) -> str:
-        return hashlib.sha256(_to_json(self._config).encode()).hexdigest()[:6]
+        return hashlib.sha256(dump_section(self._config).encode()).hexdigest()[:6]
 
     @functools.cached_property
     def _native(self) -> NativeTopology:
@@ -118,7 +118,7 @@ class Topology:
     def _config(self) -> dict[str, Any]:
         section: dict[str, Any] = json.loads(self._section)
         if self._is_sized:
-            section = _section_of(self._native)
+            section = _resolve(self._native, section)
             # A run resizes a single graph to its number of peers, but rejects a schedule of another size.
             if "graph" in section:
                 section["schedule"] = [section.pop("graph")]
@@ -185,8 +185,9 @@ class Topology:
         """Returns the graph of one round, with the ranks as nodes and the edge attribute ``weight``.
 
         It is a ``DiGraph`` unless the weights are symmetric. Self weights that follow from the other weights
-        are left out, unless they are negative. Listed peers have their ``name``, ``host``, ``port``, ``gpu``
-        and ``env`` as attributes. The graph has the attribute ``weights`` if its weights need a declaration.
+        are left out, unless they are negative. Listed peers have their ``name``, ``host``, ``port``, ``gpu``,
+        ``env`` and ``share`` as attributes. The graph has the attribute ``weights`` if its weights need a
+        declaration.
         """
         import networkx
 
@@ -201,7 +202,8 @@ class Topology:
             graph.graph["weights"] = "explicit"
         listed = self.to_config()["peers"]
         if isinstance(listed, list):
-            graph.add_nodes_from(enumerate(listed))
+            for rank, peer in enumerate(listed):
+                graph.add_node(rank, **peer if isinstance(peer, dict) else {"name": peer})
         else:
             graph.add_nodes_from(range(self.peers))
         # Importers infer a missing self weight from the row sum, which is wrong for a push-sum matrix.
@@ -253,7 +255,7 @@ class Topology:
         label = config.pop("name", self._label)
         if label:
             return str(label)
-        graphs = config.pop("schedule", [{}])
+        graphs = config.pop("schedule", None) or [config.pop("graph", config)]
         keys = {**graphs[0], **config}
         if any("family" in graph for graph in graphs) and len(graphs) > 1:
             return f"schedule({self._digest()})"
@@ -275,10 +277,10 @@ class Topology:
         return isinstance(other, Topology) and self._config == other._config
 
     def __hash__(self) -> int:
-        return hash(_to_json(self._config))
+        return hash(dump_section(self._config))
 
     def __getstate__(self) -> dict[str, Any]:
-        return {"_section": _to_json(self._config), "_label": self._label, "_is_sized": self._is_sized}
+        return {"_section": dump_section(self._config), "_label": self._label, "_is_sized": self._is_sized}
 
 
 class Links(NamedTuple):
@@ -329,9 +331,7 @@ def size_of(topology: Any) -> int | None:
     section = _to_section(topology)
     if "file" in section:
         return Topology(section).peers
-    size = section.get("peers")
-    if isinstance(size, list):
-        return len(size)
+    size = _count_peers(section.get("peers"))
     return size and int(size)
 
 
@@ -344,10 +344,22 @@ def to_config(topology: Any, weights: str | None = None) -> Any:
         return topology.to_config()
     if callable(topology):
         return {"family": "function"}
+    if _lists_neighbours(topology):
+        return Topology(topology).to_config()
     is_file = isinstance(topology, str | os.PathLike)
-    if topology is None or isinstance(topology, Mapping) or (is_file and Path(topology).suffix != ".npy"):
+    if topology is None or _is_section(topology) or (is_file and Path(topology).suffix != ".npy"):
         return topology
     return _to_section(topology, weights)
+
+
+def states_seed(topology: Any, directory: Path = Path()) -> bool:
+    """Whether a valid value of the config key ``topology``, or the file that it names, has a ``seed``."""
+    if isinstance(topology, Mapping):
+        return "seed" in topology or states_seed(topology.get("file"), directory)
+    if isinstance(topology, str | os.PathLike) and Path(topology).suffix.lower() in (".yaml", ".yml"):
+        file = directory / topology
+        return states_seed(read_yaml(str(file)), file.parent)
+    return False
 
 
 def topology_label(topology: Any) -> str:
@@ -363,41 +375,52 @@ def topology_label(topology: Any) -> str:
 _parse = functools.lru_cache(maxsize=8)(NativeTopology)
 
 
-def _section_of(native: NativeTopology) -> dict[str, Any]:
-    return typed(parse_yaml(native.to_yaml(), "topology"), text_keys=("name", "host", "env"))
+def _count_peers(peers: Any) -> Any:
+    """Returns the count that the key ``peers`` states. An entry of a list may have several ``slots``."""
+    if not isinstance(peers, list):
+        return peers
+    return _parse(dump_section({"peers": peers, "family": "empty"})).peers
 
 
-def _to_json(section: Mapping[str, Any]) -> str:
-    return json.dumps(dict(section), default=to_json, sort_keys=True, ensure_ascii=False)
+def _resolve(native: NativeTopology, given: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns the keys of ``native`` without the default seed, in whose place a sweep may put its own."""
+    return {key: value for key, value in section_of(native).items() if key != "seed" or states_seed(given)}
+
+
+def _is_section(source: Any) -> bool:
+    # The views of networkx and one of SciPy's formats are mappings too.
+    return isinstance(source, Mapping) and not isinstance(source, Set) and not is_sparse(source)
+
+
+def _lists_neighbours(source: Any) -> bool:
+    return _is_section(source) and any(not isinstance(key, str) for key in source)
+
+
+def _neighbours_to_section(source: dict[Any, Any]) -> dict[str, Any]:
+    """Converts a dict from ranks to their neighbours, which may also have other keys of a topology file."""
+    ranks = [key for key in source if not isinstance(key, str)]
+    if {str(rank) for rank in ranks} != {str(rank) for rank in range(len(ranks))}:
+        raise ConfigError(
+            f"the keys of a dict of neighbours must be the ranks 0 to {len(ranks) - 1}, got {ranks!r:.80}; "
+            "renumber them, or pass a networkx graph"
+        )
+    return {"peers": len(ranks)} | {str(key): value for key, value in source.items()}
 
 
 def _to_section(source: Any, weights: str | None = None) -> dict[str, Any]:
     """Returns the keys of a topology file for a ``source`` of ``Topology``, without validating them."""
     if isinstance(source, Topology):
         return source.to_config()
-    source = to_plain(source)
-    if isinstance(source, dict):
-        return source
+    if _is_section(source):
+        section: dict[str, Any] = to_plain(source)
+        return _neighbours_to_section(section) if _lists_neighbours(section) else section
     if isinstance(source, str) and "." not in source:
         return {"family": source}
     if isinstance(source, str | os.PathLike):
         if Path(source).suffix != ".npy":
             return {"file": os.fspath(source)}
         source = numpy.load(source)
-    rounds = _split_rounds(source)
-    ranks = _assign_ranks(rounds[0]) if rounds else {}
-    if not ranks:
-        raise ConfigError("the topology is empty; it needs at least one peer")
-    if any(_assign_ranks(item).keys() != ranks.keys() for item in rounds):
-        raise ConfigError(
-            "all rounds of a topology must have the same peers; add idle peers as isolated nodes"
-        )
-    graphs = [item for item in rounds if _is_graph(item)]
-    section: dict[str, Any] = {"peers": _list_peers(graphs, ranks) or len(ranks)}
-    if weights is None and (weights := _rule_of_graphs(graphs)):
-        section["weights"] = weights
-    section["schedule"] = [_round_section(item, ranks, weights) for item in rounds]
-    return section
+    return rounds_to_section(source, weights)
 
 
 def _evaluate(
@@ -419,135 +442,3 @@ def _evaluate(
             rule = "row-stochastic"
         schedule.append({"edges": sorted(map(list, edges)), "directed": True})
     return {"peers": peers, "schedule": schedule, "weights": rule}
-
-
-def _rule_of_graphs(graphs: list[Any]) -> str | None:
-    """Returns the weight rule that networkx graphs have as their attribute ``weights``, if any."""
-    attributes = [graph.graph.get("weights") for graph in graphs]
-    rules = sorted({attribute for attribute in attributes if isinstance(attribute, str)})
-    for rule in rules:
-        if rule not in WEIGHT_RULES:
-            raise ConfigError(
-                f"the graph's attribute `weights` is {rule!r}, which is not a weight rule; use one of "
-                f"{', '.join(WEIGHT_RULES)}, or remove the attribute"
-            )
-    if len(rules) > 1:
-        raise ConfigError(
-            f"the rounds differ in their attribute `weights`: {rules}; pass `weights` to choose"
-        )
-    return rules[0] if rules else None
-
-
-def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dict[str, Any]:
-    """Returns the entry of ``schedule`` for a graph or matrix."""
-    if _is_graph(item):
-        edges, directed = _graph_edges(item, ranks)
-    else:
-        edges, directed = _matrix_edges(item)
-    edges = interpret_weights(edges, directed, len(ranks), weights and str(weights))
-    # The parallel links of a multigraph are one edge.
-    entries: list[list[float]] = [list(ends) for ends in {(u, v) for u, v, w in edges if w is None}]
-    entries += [[u, v, w] for u, v, w in edges if w is not None]
-    # Sorting makes the config identical on peers that inserted the edges in different orders.
-    return {"edges": sorted(entries), "directed": directed}
-
-
-def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[dict[str, Any]]:
-    """Returns the list of peers that the nodes have in an imported file, if they are named or placed."""
-    placements: dict[Any, dict[str, Any]] = {node: {} for node in sorted(ranks, key=ranks.__getitem__)}
-    for graph in graphs:
-        for node, attributes in graph.nodes(data=True):
-            for key in attributes.keys() & PLACEMENT_KEYS:
-                value = to_plain(attributes[key])
-                if placements[node].setdefault(key, value) != value:
-                    raise ConfigError(f"the rounds differ in the `{key}` of node {node}; set it only once")
-    if not any(isinstance(node, str) or placement for node, placement in placements.items()):
-        return []
-    # The text of another object may differ between processes.
-    ids = [node if isinstance(node, str) else ranks[node] for node in placements]
-    nodes = [{"id": name, **placement} for name, placement in zip(ids, placements.values())]
-    # The importer validates a whole graph, so it gets a path through the nodes.
-    edges = [{"source": u, "target": v} for u, v in zip(ids, ids[1:])]
-    peers = _section_of(NativeTopology.from_node_link(_to_json({"nodes": nodes, "edges": edges})))["peers"]
-    return peers if isinstance(peers, list) else []
-
-
-def _is_graph(value: Any) -> bool:
-    networkx = sys.modules.get("networkx")
-    return networkx is not None and isinstance(value, networkx.Graph)
-
-
-def _split_rounds(source: Any) -> list[Any]:
-    """Returns a networkx graph or a two-dimensional array for each round."""
-    if _is_graph(source):
-        return [source]
-    if isinstance(source, list) and all(_is_graph(item) or _to_array(item).ndim == 2 for item in source):
-        rounds = []
-        for entry in source:
-            rounds += _split_rounds(entry)
-        return rounds
-    array = _to_array(source)
-    if array.ndim not in (2, 3) or array.dtype.kind not in "biuf":
-        raise TypeError(
-            "topology must be a family name, file, dict, networkx graph, real matrix, or a sequence of "
-            f"graphs or matrices, but got this {type(source).__name__}: {source!r:.80}"
-        )
-    if array.shape[-1] != array.shape[-2]:
-        raise ConfigError(
-            f"a topology matrix must be square, but has shape {array.shape}; pass an edge list as "
-            "{'peers': n, 'edges': [...]}"
-        )
-    if array.ndim == 2:
-        return [array]
-    return list(array)
-
-
-def _to_array(value: Any) -> NDArray[Any]:
-    """Also converts SciPy's sparse arrays and PyTorch's tensors, without importing those libraries."""
-    if hasattr(value, "toarray"):
-        return value.toarray()
-    try:
-        if hasattr(value, "to_dense"):
-            value = value.to_dense().tolist()
-        return numpy.asarray(value)
-    except ValueError:
-        raise ConfigError("the rows of a topology matrix must have the same length") from None
-
-
-def _assign_ranks(item: Any) -> dict[Any, int]:
-    """Uses node ids 0 to n - 1 as ranks, as topology files do. Other nodes are ranked in insertion order."""
-    if not _is_graph(item):
-        return {rank: rank for rank in range(len(item))}
-    nodes = list(item)
-    if {str(node) for node in nodes} == {str(rank) for rank in range(len(nodes))}:
-        return {node: int(node) for node in nodes}
-    return {node: rank for rank, node in enumerate(nodes)}
-
-
-def _graph_edges(graph: Any, ranks: dict[Any, int]) -> tuple[list[tuple[int, int, Any]], bool]:
-    """Returns ``(sender, receiver, weight)`` for each edge, and whether the edges are directed."""
-    edges = [(ranks[u], ranks[v], _to_weight(weight)) for u, v, weight in graph.edges(data="weight")]
-    if not graph.is_directed():
-        edges = [(min(u, v), max(u, v), weight) for u, v, weight in edges]
-    return edges, graph.is_directed()
-
-
-def _to_weight(attribute: Any) -> float | None:
-    """An attribute that is not a number becomes NaN, which is an error unless a rule replaces it."""
-    if attribute is None:
-        return None
-    try:
-        return float(attribute)
-    except (TypeError, ValueError):
-        return math.nan
-
-
-def _matrix_edges(matrix: NDArray[Any]) -> tuple[list[tuple[int, int, Any]], bool]:
-    directed = bool((matrix != matrix.T).any())
-    # Zeros on the diagonal are kept, because the runtime would fill in a missing self weight.
-    used = (matrix != 0) | numpy.eye(len(matrix), dtype=bool)
-    if not directed:
-        used = numpy.tril(used)
-    receivers, senders = numpy.nonzero(used)
-    weights = matrix[receivers, senders].astype(float)
-    return list(zip(senders.tolist(), receivers.tolist(), weights.tolist(), strict=True)), directed

@@ -142,7 +142,7 @@ def test_edge_list_with_numpy_scalars(tmp_path):
 def test_gml_with_parallel_links_and_repeated_labels(tmp_path):
     nodes = "".join(f'node [ id {i} label "Zürich" ]\n' for i in range(3))
     edges = "".join(f"edge [ source {u} target {v} ]\n" for u, v in [(0, 1), (1, 0), (1, 2), (2, 2)])
-    (tmp_path / "map.gml").write_text(f"graph [\n{nodes}{edges}]", encoding="latin-1")
+    (tmp_path / "map.gml").write_text(f"graph [\n{nodes}{edges}]", encoding="utf-8")
     assert_close(load(tmp_path / "map.gml")[0], metropolis(nx.path_graph(3)))
 
 
@@ -291,7 +291,7 @@ class TestTopology:
     @pytest.mark.long_except("n{}.example.org-None")
     @pytest.mark.parametrize("suffix", ["edges", "json", "graphml", None])
     @pytest.mark.parametrize("address", ["10.0.0.{}:7000", "n{}.example.org", "me@n{}"])
-    def test_addresses_do_not_become_names(self, suffix, address, tmp_path):
+    def test_labels_are_names_and_not_hosts(self, suffix, address, tmp_path):
         graph, file = nx.path_graph([address.format(rank) for rank in (1, 2)]), tmp_path / f"graph.{suffix}"
 
         def load():
@@ -305,8 +305,8 @@ class TestTopology:
                 (nx.write_edgelist if suffix == "edges" else nx.write_graphml)(graph, file)
             return Topology(file)
 
-        with pytest.raises(gossamer.ConfigError, match="only name a peer on this machine"):
-            load()
+        assert load().to_config()["peers"] == list(graph)
+        assert dict(load().to_networkx().nodes(data="name")) == dict(enumerate(graph))
         if suffix != "edges":
             for rank, node in enumerate(graph):
                 graph.nodes[node].update(host=f"n{rank}", gpu=rank)

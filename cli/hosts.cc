@@ -15,7 +15,9 @@
 
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/interfaces.h"
 #include "base/shell.h"
+#include "base/text_file.h"
 #include "cli/run_command.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/control.h"
@@ -160,15 +162,22 @@ Error connection_error(const std::string& host, const ExitStatus& end) {
 
 // Returns the entries of `text`, or of the hostfile that it names, without comments and blank entries.
 Result<std::vector<std::string>> read_host_entries(const std::string& text) {
+  constexpr std::size_t kHostsMax = 100'000;
   std::error_code error;
   std::string all = text;
   if (std::filesystem::is_regular_file(text, error)) {
-    GOSSAMER_TRY_ASSIGN(all, read_file(text, std::size_t{1} << 24));
+    GOSSAMER_TRY_ASSIGN(all, read_text_file(text, std::size_t{1} << 24));
   }
   std::istringstream lines(all);
   std::vector<std::string> entries;
   for (std::string line; std::getline(lines, line);) {
-    for (const std::string& entry : expand_hosts(std::string_view(line).substr(0, line.find('#'))))
+    const Result<std::vector<std::string>> expanded =
+        expand_hosts(std::string_view(line).substr(0, line.find('#')));
+    if (!expanded) return fail("--hosts", expanded.error());
+    if (entries.size() + expanded->size() > kHostsMax)
+      return fail(Errc::invalid_argument,
+                  fmt::format("--hosts: {} exceeds the limit of {} hosts", text, kHostsMax));
+    for (const std::string& entry : *expanded)
       if (entry.find_first_not_of(" \t\n\v\f\r") != entry.npos) entries.push_back(entry);
   }
   return entries;
@@ -226,6 +235,18 @@ Result<std::size_t> sum_of_slots(const std::vector<Host>& hosts) {
 }
 
 // ---- Placing the peers.
+
+// Such a peer would run on this machine, although its file probably means another one.
+Result<> reject_hosts_as_labels(const TopologySpec& topology) {
+  const auto peer = std::ranges::find_if(topology.members, &PeerSpec::name_may_be_host);
+  if (peer == topology.members.end()) return {};
+  return fail(
+      Errc::invalid_argument,
+      fmt::format("{} would only name a peer on this machine; to start it elsewhere, write {{host: HOST, "
+                  "port: PORT}} in a topology file, or give the graph's nodes a `host` attribute; to start "
+                  "all peers here, pass --hosts localhost",
+                  peer->name));
+}
 
 // Returns "0 to 3" or "0, 2". `ranks` is sorted.
 std::string describe_rank_range(const std::vector<std::size_t>& ranks) {
@@ -315,8 +336,12 @@ Result<std::string> address_of_first_host(const std::vector<Host>& hosts, const 
   if (!reply.address.empty()) return reply.address;
   // Other hosts reach this machine by its name on the command line, unless that is a loopback address.
   const std::string& name = hosts.front().name;
-  if (loopback_host(control::format_host_port(name, 1)).empty()) return name;
-  return advertised_address("");
+  if (!loopback_host(control::format_host_port(name, 1)).empty()) return advertised_address("");
+  // Where a host resolves its own name to 127.0.1.1, that does not tell a server on which interface to
+  // listen.
+  if (!control::is_loopback_literal(source_address_for(name))) return name;
+  const std::string source = source_address_for(without_user(hosts.back().name));
+  return source.empty() || control::is_loopback_literal(source) ? name : source;
 }
 
 // ---- Launching.
@@ -326,6 +351,14 @@ Result<LaunchReport> launch_on_this_host(LaunchOptions options, const Environmen
   std::optional<FileInMemory> file;  // must exist while the peers run
   if (!run_config.empty()) {
     GOSSAMER_TRY_ASSIGN(file, attach_run_config(run_config, &options.arguments));
+  }
+  std::optional<FileInMemory> key_file;
+  // Peers that other launchers start must have the same key, so they cannot get a temporary one.
+  if (!options.whole_machine && value_of(environment, "GOSSAMER_KEY_FILE").empty()) {
+    if (const auto key = user_or_temporary_key(); key && key->file.empty()) {  // the peers report any error
+      GOSSAMER_TRY_ASSIGN(key_file, FileInMemory::make(key->secret));
+      options.environment.push_back("GOSSAMER_KEY_FILE=" + key_file->path());
+    }
   }
   // User programs get torchrun's default thread count; built-in trainers divide the cores evenly.
   const auto cores = options.user_program ? std::nullopt : std::optional(usable_cores());
@@ -406,6 +439,7 @@ bool places_peers(const TopologySpec& topology) {
 
 Result<> take_hosts_from_topology(const ExchangeOptions& run, std::size_t processes_per_peer,
                                   const Environment& environment, std::vector<Host>* hosts) {
+  if (hosts->empty()) GOSSAMER_TRY(reject_hosts_as_labels(run.topology));
   if (!places_peers(run.topology)) return {};
   if (!hosts->empty())
     return fail(Errc::invalid_argument,
@@ -580,10 +614,9 @@ Result<LaunchReport> launch_on(const std::vector<Host>& hosts, LaunchOptions opt
                                const Environment& environment, std::string run_config) {
   if (hosts.empty()) return launch_on_this_host(std::move(options), environment, run_config);
 
-  const auto key = load_or_create_key();
-  if (!key && hosts.size() > 1) return Failure(key.error());
+  GOSSAMER_TRY_ASSIGN(const Key key, user_or_temporary_key());
   LaunchRequest common = common_launch_request(options, environment);
-  if (key) common.key = key->secret;
+  common.key = key.secret;
   common.run_config = std::move(run_config);
 
   LaunchOptions all = connections(hosts, requests_by_host(hosts, common, options));

@@ -32,7 +32,7 @@ Result<std::vector<Host>> parse_hosts(const std::string& text, std::optional<std
 bool places_peers(const TopologySpec& topology);
 // Sets `hosts`, which holds the value of --hosts, to the hosts that the topology assigns. Peers without a
 // host run on this machine, and the list stays empty if all peers do. Fails if --hosts or an enclosing
-// launcher also places the peers.
+// launcher also places the peers, or if nothing places a peer whose label looks like a host.
 Result<> take_hosts_from_topology(const ExchangeOptions& run, std::size_t processes_per_peer,
                                   const Environment& environment, std::vector<Host>* hosts);
 // Load and save the host list in the output directory `out`, so that --resume can reuse it.

@@ -13,6 +13,7 @@
 
 #include "base/file.h"
 #include "base/shell.h"
+#include "base/text_file.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/net/addresses.h"
 #include "runtime/control/rendezvous/invitation.h"
@@ -59,7 +60,7 @@ Result<Invitation> read_invitation(const std::string& file, const Environment& e
       return fail(contents.error().code,
                   "cannot read the file of --join; check its path, or put the invitation itself in "
                   "GOSSAMER_JOIN, where other users cannot see it");
-    text = *contents;
+    GOSSAMER_TRY_ASSIGN(text, decode_text(*contents, "the file of --join"));
   }
   auto invitation = parse_invitation(text);
   if (!invitation) return fail(file.empty() ? kJoinVariable : file, invitation.error());

@@ -14,6 +14,7 @@
 #include "base/file.h"
 #include "base/nearest.h"
 #include "base/text.h"
+#include "base/text_file.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
 #include "cli/topology_variables.h"
@@ -32,11 +33,19 @@ namespace gossamer {
 namespace {
 
 constexpr const char* kTopologyFileHelp =
-    "Topology file (.yaml, .json, .edges, .gml, .graphml or .npy), or - for YAML on standard input";
+    "Topology file (.yaml, .json, .edges, .gml, .graphml, .npy, .csv, .tsv or .txt), or - for YAML on "
+    "standard input";
 
 Result<TopologySpec> load_topology_argument(const std::string& path) {
   if (path != "-") return load_topology(path);
-  const std::string text(std::istreambuf_iterator<char>(std::cin), {});
+  std::string bytes;
+  for (std::istreambuf_iterator<char> next(std::cin), end; next != end; ++next) {
+    if (bytes.size() == kYamlBytesMax)
+      return fail(Errc::invalid_argument,
+                  fmt::format("standard input exceeds the limit of {} bytes", kYamlBytesMax));
+    bytes += *next;
+  }
+  GOSSAMER_TRY_ASSIGN(const std::string text, decode_text(std::move(bytes), "standard input"));
   return parse_topology_yaml(text, "standard input", ".");
 }
 

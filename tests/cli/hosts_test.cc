@@ -38,6 +38,20 @@ TEST(Hosts, ParsesHostfile) {
   EXPECT_EQ(hosts_in(file), "n1 4, n2 2, n3 1");
 }
 
+TEST(Hosts, ReadsHostfilesOnlyAsUtf8) {
+  using namespace std::string_view_literals;
+  const test::TempDir directory;
+  const std::string file = directory / "machines";
+  ASSERT_TRUE(write_file_atomically(file, "\uFEFFn1 slots=4\r\nn2 slots=2\r"sv));
+  EXPECT_EQ(hosts_in(file), "n1 4, n2 2");
+  ASSERT_TRUE(write_file_atomically(file, "\xFF\xFEn\0\x31\0"sv));
+  EXPECT_THAT(hosts_in(file), testing::HasSubstr("UTF-16"));
+}
+
+TEST(Hosts, RejectsTooManyHosts) {
+  EXPECT_THAT(hosts_in("a[1-60000]\nb[1-60000]"), testing::HasSubstr("limit of 100000 hosts"));
+}
+
 TEST(Hosts, MergesRepeatedNames) {
   EXPECT_EQ(hosts_in("n1,n1,n1,n2", 4), "n1 3, n2 1");
   EXPECT_EQ(hosts_in("n1,n2,n1,n2", 8), "n1 4, n2 4");

@@ -179,6 +179,26 @@ def test_invalid_placement_is_an_error(peers, args, message):
 
 
 @pytest.mark.parametrize(
+    ("name", "text"),
+    [("g.edges", "at1.at be1.be\n"), ("g.yaml", "{peers: [at1.at, be1.be], family: complete}")],
+)
+def test_labels_count_as_hosts_only_when_peers_are_placed(name, text):
+    Path(name).write_text(text)
+    gossamer("topology", "check", name)
+    gossamer("simulate", name, "--set", "trainer.task=quadratic", "--set", "trainer.steps=2")
+    assert "--hosts localhost" in gossamer("run", name, "--", "touch", "started", status=2).stderr
+    assert not Path("started").exists()
+    gossamer("run", name, "--hosts", "localhost", "--", "touch", "started")
+    assert Path("started").exists()
+
+
+def test_invitation_in_utf16_is_not_quoted():
+    Path("invitation").write_text("secret@127.0.0.1:1", encoding="utf-16")
+    message = gossamer("run", "--join", "invitation", "--", "true", status=2).stderr
+    assert "UTF-16" in message and "secret" not in message
+
+
+@pytest.mark.parametrize(
     "command",
     [
         "run --topology graph.json -- touch started",

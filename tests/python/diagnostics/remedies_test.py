@@ -126,18 +126,6 @@ def pruning(remedy, _):
             prune.l1_unstructured(model, "weight", 0.5, importance_scores=model.weight_orig.detach())
 
 
-@warns("scheduler is not registered", "register_state(scheduler=scheduler)")
-def unregistered_scheduler(remedy, directory):
-    gossip, _, optimizer = start()
-    scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
-    with gossip:
-        if remedy:
-            gossip.register_state(scheduler=scheduler)
-        gossip.resume(directory)
-        for _ in train(gossip, optimizer):
-            scheduler.step()
-
-
 @warns("outside the joined model", "gossip.register_state()")
 def personal_module(remedy, _):
     own = nn.Linear(6, 1)
@@ -441,7 +429,7 @@ def save_run(directory, has_scheduler):
 def test_remedies_apply_a_new_learning_rate(has_scheduler, tmp_path):
     def script(remedy, directory):
         changes_groups = remedy == "change param_groups"
-        gossip, _, optimizer = start(functools.partial(adamw, lr=0.01 if changes_groups else 0.5))
+        gossip, _, optimizer = start(functools.partial(adamw, lr=0.5))
         with gossip:
             if has_scheduler:
                 scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda _: 1)
@@ -459,11 +447,11 @@ def test_remedies_apply_a_new_learning_rate(has_scheduler, tmp_path):
                 if has_scheduler:
                     scheduler.step()
 
-    def prepare(name):
-        simulate(save_run, tmp_path / name, has_scheduler)
-        return tmp_path / name
-
-    check_remedies(script, "has no effect", ["change param_groups", "start_from()"], prepare)
+    simulate(save_run, tmp_path, has_scheduler)
+    with pytest.raises(gossamer.ConfigError, match="assign them after resume"):
+        simulate(script, None, tmp_path)
+    for remedy in "start_from()", "change param_groups":
+        simulate(script, remedy, tmp_path)
 
 
 def test_registering_the_same_objects_restores_all_state(tmp_path):

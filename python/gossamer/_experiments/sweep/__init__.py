@@ -1,7 +1,7 @@
 """Sweeps: grids of runs with caching and tuning. docs/reference/sweep.md describes them.
 
 ``grid`` expands the axes into cells, and ``code_axis`` finds what each of them trains. A class in
-``workloads`` turns a cell into a trial, which ``runner`` finds in its cache under a key from ``fingerprint``,
-or else runs in a fork or, with ``remote``, through an executor. ``driver`` combines these with ``tuning``,
-and ``command`` adds sweep files and reports, of which ``outputs`` keeps a list.
+``workloads`` turns a cell into a trial, which ``runner`` finds in its cache under a key from ``fingerprint``.
+Otherwise a function of ``training`` runs in a fork or, with ``remote``, through an executor. ``driver``
+combines these with ``tuning``, and ``command`` adds sweep files and reports, which ``outputs`` lists.
 """

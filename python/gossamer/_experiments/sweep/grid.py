@@ -9,7 +9,7 @@ import numbers
 import os
 import re
 from collections.abc import Collection, Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from ..._core import config_keys, read_yaml, shorthand_key
 from ..._runtime.errors import ConfigError
@@ -17,9 +17,6 @@ from ..._runtime.topology import Topology, size_of, to_config, topology_label
 from ..._runtime.validate import check_names, suggest, to_plain
 from .. import statistics
 from ..columns import COLUMNS
-
-if TYPE_CHECKING:
-    from .workloads import Workload
 
 # Maps config keys, "network", "faults" and PARAMETER + name to values.
 Settings = dict[str, Any]
@@ -167,7 +164,7 @@ class Variant:
 class Cell:
     """One run of a sweep."""
 
-    workload: Workload
+    workload: Any  # the Workload that trains it
     fixed: Settings
     variants: tuple[Variant, ...]  # one per axis
     seed: int
@@ -343,9 +340,7 @@ def read_named_variant(keys: Keys, axis: str, label: Any, value: Any) -> Variant
     return Variant(axis, label, settings | keys.settings(value, origin), True, search_space)
 
 
-def expand(
-    workload: Workload, fixed: Settings, axes: Iterable[list[Variant]], seeds: Iterable[int]
-) -> list[Cell]:
+def expand(workload: Any, fixed: Settings, axes: Iterable[list[Variant]], seeds: Iterable[int]) -> list[Cell]:
     """Returns all cells. The last axis varies fastest, apart from the seed."""
     combinations = itertools.product(*axes)
     return [

@@ -30,7 +30,7 @@ from typing import Any
 from ..._runtime.errors import ConfigError, Error
 from .fingerprint import files_in, runtime
 from .runner import Ended, Trial, make_scratch, run_trial
-from .workloads import config_variables
+from .training import config_variables
 
 # The search path comes first, because the package itself may be found only through it.
 _BOOTSTRAP = f"""

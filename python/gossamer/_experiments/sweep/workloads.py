@@ -7,37 +7,39 @@ import functools
 import inspect
 import json
 import math
-import numbers
 import os
 import re
-import signal
-import subprocess
 import uuid
 from collections.abc import Callable, Collection, Mapping, Sequence
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
 import numpy
 
-from ..._core import ErrorCode, Network, TrialConfig, config_keys, parse_yaml, recorded_name
+from ..._core import ErrorCode, Network, TrialConfig, parse_yaml
 from ..._core import check_values as native_check_values
 from ..._runtime.errors import ConfigError, Error
-from ..._runtime.launch import die_with_parent, prepare_to_fork
-from ..._runtime.peer import WorkerHandle
+from ..._runtime.launch import prepare_to_fork
 from ..._runtime.topology import Topology, size_of
-from ..._runtime.validate import dump_setting, load_network
-from ..columns import COLUMNS, LOGGED, QUALITY, RECORDED, unique_names
+from ..._runtime.validate import load_network
 from ..graph_seed import is_seeded, redrawn
 from ..launch import launch
-from ..results import Results, has_records, results
-from ..run import Run, import_generators
+from ..run import import_generators
 from ..simulate import simulate
 from ..task import Task
 from ..task_run import check_task_settings
 from .fingerprint import UnknownCodeError, fingerprint, listed_paths, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
+from .training import (
+    config_variables,
+    launch_task,
+    repeat,
+    run_function,
+    run_processes,
+    simulate_trainer,
+    to_sets,
+)
 
 # The random streams of a run. All but the last have their seeds in the config section `seeds`.
 STREAMS = ("split", "partition", "model", "batches", "exchange", "network", "graph")
@@ -134,7 +136,7 @@ class Workload:
 
     def _config(self, cell: Cell) -> TrialConfig:
         settings = cell.settings()
-        layers = [(origin, _to_sets(layer)) for origin, layer in cell.layers()]
+        layers = [(origin, to_sets(layer)) for origin, layer in cell.layers()]
         task_layers = []
         if self.task is not None:
             check_task_settings(settings)
@@ -212,7 +214,7 @@ class SimulatedTrainer(Workload):
             config.steps, config.seconds = budget.steps, budget.seconds
             budget = dataclasses.replace(budget, seconds=0)
         if probe and probe.error:
-            return Trial(_label(cell), fingerprint(probe.error), functools.partial(_repeat, probe))
+            return Trial(_label(cell), fingerprint(probe.error), functools.partial(repeat, probe))
         if probe:
             config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
         if not shortening:
@@ -255,7 +257,7 @@ class SimulatedTrainer(Workload):
         key = fingerprint([self._runtime, text, conditions, files, points, evaluate, keep])
         contents = fingerprint(named_files(data))
         work = functools.partial(
-            _simulate, self.task, text, data, contents, conditions, points, evaluate, keep
+            simulate_trainer, self.task, text, data, contents, conditions, points, evaluate, keep
         )
         if self.task is None:
             return Trial(label, key, work, files, lambda: config.with_data(contents), keep_failure=True)
@@ -288,7 +290,7 @@ class LaunchedTask(Workload):
         text = config.to_yaml()
         task_key, reuse = self._task_key
         key = fingerprint([task_key, "run", text])
-        work = functools.partial(_launch_task, self.task, text, config.peers)
+        work = functools.partial(launch_task, self.task, text, config.peers)
         return Trial(_label(cell), key, work, self._depends_paths, _import_torch, reuse, uses_torch=True)
 
 
@@ -351,7 +353,7 @@ class Processes(Workload):
             # A program with an absolute path, such as the interpreter, belongs to its machine.
             files = named_files(words[os.path.isabs(words[0]) :]) + self._depends_paths
         return Trial(
-            _label(cell), key, functools.partial(_run_processes, text, data, words), files, reuse=reuse
+            _label(cell), key, functools.partial(run_processes, text, data, words), files, reuse=reuse
         )
 
 
@@ -433,101 +435,10 @@ class Function(Workload):
         files = named_files(inputs)
         key, reuse = self._user_key(cell, shortening, self._function, names, inputs, files)
         start = simulate if self.simulated else launch
-        work = functools.partial(_run_function, start, self._function, arguments, peers, cell.seed, settings)
+        work = functools.partial(run_function, start, self._function, arguments, peers, cell.seed, settings)
         return Trial(
             _label(cell), key, work, files + self._depends_paths, _import_torch, reuse, uses_torch=True
         )
-
-
-def _write_config(text: str, out: Path) -> Path:
-    """Returns a file with the config of the trial that runs in this process."""
-    file = out.with_name("config.yaml")
-    file.write_text(text)
-    for name in config_variables():  # the file contains their values, unless the grid overrides them
-        del os.environ[name]
-    return file
-
-
-# The next functions are the values of Trial.run.
-
-
-def _repeat(outcome: Outcome, out: Path) -> Outcome:
-    return outcome
-
-
-def _simulate(
-    task: Task | None,
-    text: str,
-    data: Settings,
-    contents: str,
-    conditions: list[Any],
-    points: int,
-    evaluate: bool,
-    keep: bool,
-    out: Path,
-) -> Outcome:
-    """Runs the built-in trainer. ``contents`` is a hash of the files in ``data``."""
-    config = TrialConfig.load(str(_write_config(text, out)), [("sweep", _to_sets(data))], False, True)
-    if keep:
-        out.mkdir()
-        (out / "run.yaml").write_text(text)
-    arguments = load_network(*conditions), points, evaluate, str(out) if keep else ""
-    if task is None:
-        return Outcome(*config.with_data(contents).simulate(*arguments))
-    from ..task_model import open_task  # imports PyTorch
-
-    with open_task(task) as model:
-        return Outcome(*config.simulate(*arguments, model))
-
-
-def _run_processes(text: str, data: Settings, words: list[str], out: Path) -> Outcome:
-    executable = str(resources.files("gossamer") / "bin" / "gossamer")
-    command = [executable, "run", str(_write_config(text, out)), "--out", str(out), "--quiet"]
-    for key, value in _to_sets(data):
-        command += ["--set", f"{key}={value}"]
-    if words:
-        command += ["--", *words]
-
-    def prepare() -> None:
-        die_with_parent(signal.SIGTERM)
-        signal.signal(signal.SIGINT, signal.SIG_DFL)
-
-    if subprocess.run(command, stdin=subprocess.DEVNULL, preexec_fn=prepare).returncode != 0:
-        lines = out.with_name("log").read_text(errors="replace").splitlines()
-        rows = _rows_of(results(out)) if has_records(out) else []
-        return Outcome(rows, error=lines[-1] if lines else "`gossamer run` failed")
-    return _outcome_of(out)
-
-
-def _run_function(
-    start: Callable[..., Results],
-    function: Callable[..., Any],
-    arguments: dict[str, Any],
-    peers: int,
-    seed: int,
-    settings: Settings,
-    out: Path,
-) -> Outcome:
-    """``start`` is ``simulate()`` or ``launch()``."""
-    WorkerHandle.checkpoint_root = out.resolve()
-    Run.graph_seed = seed
-    bound = functools.partial(function, **arguments)
-    bound.__name__ = getattr(function, "__name__", "function")  # type: ignore[attr-defined]
-    try:
-        return _outcome_of(out, start(bound, peers, seed=seed, out=out, progress=False, **settings))
-    except Error as error:
-        if error.results is None:
-            raise
-        return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
-
-
-def _launch_task(task: Task, text: str, peers: int, out: Path) -> Outcome:
-    try:
-        return _outcome_of(out, launch(task, peers, config=_write_config(text, out), out=out, progress=False))
-    except Error as error:
-        if error.results is None:
-            raise
-        return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
 
 
 def _reject_simulated_conditions(cell: Cell) -> None:
@@ -542,7 +453,7 @@ def check_values(cell: Cell) -> None:
     """Raises if a value is invalid by itself, such as a typo."""
     for origin, layer in cell.layers():
         values = {key: value for key, value in layer.items() if not callable(value)}
-        native_check_values(origin, _to_sets(values))
+        native_check_values(origin, to_sets(values))
 
 
 def make_trials(runs: Sequence[tuple[Cell, Shortening | None]], runner: Runner) -> list[Trial]:
@@ -564,26 +475,11 @@ def _label(cell: Cell) -> str:
     return f"{cell}{tuned}, seed {cell.seed}"
 
 
-def _to_sets(settings: Settings) -> list[tuple[str, str]]:
-    return [
-        (key, dump_setting(key, value))
-        for key, value in settings.items()
-        if key not in SIMULATOR_KEYS and not key.startswith(PARAMETER)
-    ]
-
-
 def _describe(config: TrialConfig) -> tuple[str, Settings]:
     """Returns the resolved config, which contains the topology, and the keys of the dataset's files."""
     text = config.to_yaml()
     data = parse_yaml(text, "config").get("trainer", {}).get("data", {})
     return text, {f"trainer.data.{key}": value for key, value in data.items() if key in _DATA_FILE_KEYS}
-
-
-def config_variables() -> dict[str, str]:
-    """Returns the environment variables that set config keys."""
-    keys = {part for key in config_keys() for part in (key, key.partition(".")[0])}
-    names = {f"GOSSAMER_{key.upper().replace('.', '_')}" for key in keys}
-    return {name: value for name, value in sorted(os.environ.items()) if name in names}
 
 
 def _arguments(
@@ -639,43 +535,6 @@ def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: in
     rounds = (int(limit) - exact_steps) // local_steps
     shortest = exact_steps or local_steps
     return max(exact_steps + rounds * local_steps, shortest)
-
-
-def _outcome_of(out: Path, run: Results | None = None) -> Outcome:
-    """Returns the curve of a finished run, which is read from ``out`` unless it is given.
-
-    The means of the peers' return values join its final results.
-    """
-    if not (out / "summary.json").exists():
-        return Outcome(error="the training code wrote no results; it must join the run and call finish()")
-    run = run or results(out)
-    rows = _rows_of(run)
-    returned = {recorded_name(name): mean for name, mean in _mean_values(_counted_values(run)).items()}
-    columns = unique_names(returned, {*COLUMNS, *RECORDED} - set(QUALITY), LOGGED)
-    rows[-1] |= {columns[name]: mean for name, mean in returned.items()}
-    return Outcome(rows)
-
-
-def _rows_of(run: Results) -> list[dict[str, float]]:
-    return run.curves.loc[:, "step":].drop(columns="final").to_dict("records")
-
-
-def _counted_values(run: Results) -> list[Any]:
-    """Returns the function's values, without those of the processes of excluded peers."""
-    per_peer = len(run.values) // len(run.peers)
-    return [value for value, excluded in zip(run.values, run.peers.excluded.repeat(per_peer)) if not excluded]
-
-
-def _mean_values(values: Sequence[Any]) -> dict[str, float]:
-    """Averages the numbers that the peers returned, alone or in dicts."""
-    columns: dict[str, list[float]] = {}
-    for value in values:
-        if not isinstance(value, Mapping):
-            value = {"value": value}
-        for name, number in value.items():
-            if isinstance(number, numbers.Real) or getattr(number, "ndim", None) == 0:
-                columns.setdefault(str(name), []).append(float(number))
-    return {name: float(numpy.mean(column)) for name, column in columns.items()}
 
 
 def _import_torch() -> None:

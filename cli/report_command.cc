@@ -49,6 +49,11 @@ std::string report_title(const ReportRequest& request, const std::vector<ReportR
   return fmt::format("Comparison of {} runs", runs.size());
 }
 
+bool is_report_page(const std::string& file) {
+  return read_file(file).value_or("").find(R"(<meta name="generator" content="gossamer report">)") !=
+         std::string::npos;
+}
+
 std::string report_page_path(const ReportRequest& request) {
   if (!request.output.empty()) return request.output;
   if (request.directories.size() > 1) return "report.html";
@@ -80,6 +85,11 @@ Result<ReportOutput> make_report(const ReportRequest& request) {
   for (const ReportRun& run : input.runs) summaries.emplace_back(run.name, run.summary);
 
   report.page = report_page_path(request);
+  std::error_code ignored;
+  if (request.output.empty() && std::filesystem::exists(report.page, ignored) && !is_report_page(report.page))
+    return fail(Errc::invalid_argument,
+                fmt::format("{} is not a report of Gossamer, and would be replaced; choose a file with -o",
+                            report.page));
   report.table = comparison_text(summaries);
   report.json = to_json(summaries);
   GOSSAMER_TRY(write_file_atomically(report.page, report_html(input)));

@@ -7,6 +7,7 @@
 #include <filesystem>
 
 #include "base/file.h"
+#include "base/text.h"
 #include "cli/hosts.h"
 #include "cli/site.h"
 #include "cli/start_command.h"
@@ -53,6 +54,21 @@ bool resume_in_directory(std::string* file, std::string* out) {
   return true;
 }
 
+// Whether each line of a file reads HOST:PEERS.
+bool has_format_of_saved_hosts(const std::string& file) {
+  const Result<std::string> text = read_file(file);
+  return text && text->ends_with('\n') &&
+         std::ranges::all_of(split_lines(*text), [](const std::string& line) {
+           const std::size_t colon = line.find_last_not_of("0123456789");
+           return colon != std::string::npos && line[colon] == ':' && is_alphanumeric_or(line, ".-_@:%[]");
+         });
+}
+
+// Users give their own hostfiles the same name.
+bool has_saved_hosts(const std::string& out) {
+  return has_held_run(out) && has_format_of_saved_hosts(out + "/" + kHostsFile);
+}
+
 // Creates the output directory, and sets `arguments.resume` if it has checkpoints of this run. The metrics
 // aggregator prepares the directory again; doing it here reports errors before any peer starts.
 Result<> prepare_trainer_output(RunArguments& arguments, const RunConfig& run,
@@ -61,13 +77,22 @@ Result<> prepare_trainer_output(RunArguments& arguments, const RunConfig& run,
     GOSSAMER_TRY_ASSIGN(arguments.out, make_new_directory(run.name, ""));
   }
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(arguments.out));
+  const std::vector<Host> to_save =
+      places_peers(run.topology) ? std::vector<Host>() : hosts;  // run.yaml has those
+  const std::string hosts_file = arguments.out + "/" + kHostsFile;
+  std::error_code ignored;
+  const bool has_users_hosts =
+      std::filesystem::exists(hosts_file, ignored) && !has_saved_hosts(arguments.out);
+  // In our format, it would pass for ours from now on.
+  if (has_users_hosts && (!to_save.empty() || has_format_of_saved_hosts(hosts_file)))
+    return foreign_file_error(hosts_file);
   if (!arguments.force && has_checkpoints_of(arguments.out, run)) arguments.resume = true;
   if (arguments.resume)  // keeps run.yaml until all peers have accepted the checkpoint
-    GOSSAMER_TRY(prepare_to_resume(lock, arguments.force));
+    GOSSAMER_TRY(prepare_to_resume(lock, run.topology.peers, arguments.force));
   else
     GOSSAMER_TRY(prepare_directory(lock, run, false, arguments.force));
-  if (places_peers(run.topology)) return save_hosts(arguments.out, {});  // run.yaml has the hosts
-  return save_hosts(arguments.out, hosts);
+  if (has_users_hosts) return {};
+  return save_hosts(arguments.out, to_save);
 }
 
 // Returns the `gossamer peer` command of each rank.
@@ -114,7 +139,7 @@ Result<int> run_built_in_trainer(RunArguments arguments, const Environment& envi
                                  std::vector<Host> hosts) {
   const bool in_directory = arguments.resume && resume_in_directory(&arguments.file, &arguments.out);
   std::vector<Host> saved_hosts;
-  if (arguments.resume && hosts.empty() && !arguments.out.empty()) {
+  if (arguments.resume && hosts.empty() && !arguments.out.empty() && has_saved_hosts(arguments.out)) {
     GOSSAMER_TRY_ASSIGN(saved_hosts, load_hosts(arguments.out, &arguments.overrides.peers));
   }
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_trainer_config(arguments.file, arguments.overrides));
@@ -367,12 +392,14 @@ Result<RunConfig> load_trainer_config(const std::string& file, const Overrides& 
     if (is_pytorch(run.trainer.task)) return missing_torch_model();
     return run;
   }
-  if (overrides.topology.empty())
-    return fail(
-        Errc::invalid_argument,
-        "FILE is missing; specify a config file, a topology file or, for `gossamer run`, a command after --");
-  return parse_run_config("trainer: {task: quadratic}", std::filesystem::path(overrides.topology).filename(),
-                          overrides);
+  if (overrides.topology.empty() && !overrides.peers)
+    return fail(Errc::invalid_argument,
+                "FILE is missing; specify a config file, a topology file, --peers or, for `gossamer run`, a "
+                "command after --");
+  const std::string name = overrides.topology.empty()
+                               ? "quadratic"
+                               : std::filesystem::path(overrides.topology).filename().string();
+  return parse_run_config("trainer: {task: quadratic}", name, overrides);
 }
 
 void warn_about_unused_keys(const RunConfig& run) {

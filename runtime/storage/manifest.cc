@@ -42,11 +42,25 @@ std::optional<std::uint64_t> parse_step(const std::string& name) {
   return name == std::to_string(step) ? std::optional(step) : std::nullopt;
 }
 
-bool is_manifest(const std::string& name) { return name.starts_with("manifest") && name.ends_with(".json"); }
-bool is_state_file(const std::string& name) {
-  return name.starts_with("peer-") && name.ends_with(".safetensors");
+// Whether `name` reads STEM-<rank>[.local-<number>][.v<number>]EXTENSION.
+bool is_name_of_rank(std::string_view name, std::string_view stem, std::string_view extension) {
+  const auto skip_numbered = [&name](std::string_view label) {
+    const std::size_t end = name.find_first_not_of("0123456789", label.size());
+    if (!name.starts_with(label) || end == label.size() || end == std::string_view::npos) return false;
+    name.remove_prefix(end);
+    return true;
+  };
+  if (!skip_numbered(fmt::format("{}-", stem))) return false;
+  skip_numbered(".local-");
+  skip_numbered(".v");
+  return name == extension;
 }
-bool is_marker(const std::string& name) { return name.starts_with("peer-") && name.ends_with(".incomplete"); }
+
+bool is_manifest(const std::string& name) {
+  return name == kManifestName || is_name_of_rank(name, "manifest", ".json");
+}
+bool is_state_file(const std::string& name) { return is_name_of_rank(name, "peer", ".safetensors"); }
+bool is_marker(const std::string& name) { return is_name_of_rank(name, "peer", ".incomplete"); }
 
 bool is_manifest_of(PeerId peer, const std::string& name) {
   return name.starts_with(fmt::format("manifest-{}.", peer));

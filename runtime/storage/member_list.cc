@@ -14,12 +14,19 @@ namespace {
 
 std::string member_directory(const std::string& root) { return root + "/members"; }
 
+// Lists are named after a rank. The files of processes have an extension of their own.
+bool is_member_file(const std::filesystem::path& path) {
+  return path.extension() == ".process" ||
+         path.stem().string().find_first_not_of("0123456789") == std::string::npos;
+}
+
 std::vector<std::filesystem::path> member_files(const std::string& root, const char* extension) {
   std::vector<std::filesystem::path> paths;
   std::error_code error;
   for (std::filesystem::directory_iterator entry(member_directory(root), error), end; !error && entry != end;
        entry.increment(error))
-    if (entry->path().extension() == extension) paths.push_back(entry->path());
+    if (entry->path().extension() == extension && is_member_file(entry->path()))
+      paths.push_back(entry->path());
   return paths;
 }
 

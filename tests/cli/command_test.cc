@@ -137,11 +137,11 @@ TEST_F(Command, RejectsNonEmptyOutputDirectory) {
   expect("run small.yaml --out out", 2,
          "output directory out is not empty; choose another, or overwrite it with --force");
   EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/run.yaml"));
-  ASSERT_TRUE(write_file_atomically(directory_ + "/out/peer-9.jsonl", std::string_view("old")));
+  ASSERT_TRUE(write_file_atomically(directory_ + "/out/peer-0.jsonl", std::string_view(R"({"peer":0,)")));
   const auto lock = DirectoryLock::take(directory_ + "/out");
-  ASSERT_TRUE(lock && prepare_output(*lock, true));
+  ASSERT_TRUE(lock && prepare_output(*lock, /*peers=*/2, /*force=*/true));
   EXPECT_TRUE(std::filesystem::exists(directory_ + "/out/notes")) << "user files must be kept";
-  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/peer-9.jsonl")) << "old results must be removed";
+  EXPECT_FALSE(std::filesystem::exists(directory_ + "/out/peer-0.jsonl")) << "old results must be removed";
   EXPECT_EQ(DirectoryLock::take(file_).error().code, Errc::invalid_argument);
 }
 

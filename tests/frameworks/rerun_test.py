@@ -495,11 +495,20 @@ def test_other_peer_count_does_not_skip_samples(front_end):
         run(front_end, Script(), 1)
 
 
+def test_trainer_inside_out_starts_over_without_removing_other_files():
+    run(with_trainer, Script(1, settings={"out": "."}), 1)
+    Path("job/checkpoint-3-best").mkdir()
+    batches, _ = run(with_trainer, Script(1, settings={"out": ".", "force": True}), 1)
+    assert batches[0] and Path("job/checkpoint-3-best").exists()
+
+
 @pytest.mark.long
 def test_checkpoints_of_another_program_are_kept():
     Path("job/checkpoint-3").mkdir(parents=True)
-    with pytest.raises(gossamer.Error, match="checkpoints of another program"):
-        run(with_trainer, Script())
+    for force in False, True:
+        with pytest.raises(gossamer.Error, match="checkpoints of another program"):
+            run(with_trainer, Script(settings={"force": force}))
+    assert Path("job/checkpoint-3").exists()
 
     def save():
         accelerator = GossipAccelerator(cpu=True)

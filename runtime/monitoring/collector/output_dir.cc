@@ -12,6 +12,7 @@
 #include <cstdlib>
 #include <ctime>
 #include <filesystem>
+#include <fstream>
 #include <limits>
 #include <map>
 #include <set>
@@ -34,6 +35,10 @@ namespace fs = std::filesystem;
 
 constexpr const char* kLockFile = ".lock";
 constexpr const char* kContinuableFile = ".checkpoint-dir";
+constexpr const char* kLabelsFile = "gossamer-labels.json";  // of gossamer.simulate() and launch()
+constexpr std::string_view kRunConfigHeader =
+    "# Written by Gossamer. The next run in this directory replaces it.\n";
+constexpr std::string_view kLockOwnerPrefix = "pid ";
 constexpr std::size_t kTextMax = std::size_t{16} << 20;
 
 // Matches names such as "peer-12.jsonl".
@@ -59,11 +64,60 @@ Result<std::set<std::string>> entries(const std::string& directory) {
   return names;
 }
 
-// Matches the files that a run writes, except run.yaml, which is overwritten.
-bool is_run_output(const std::string& name) {
-  return name == "summary.json" || name == kWatchFile || name == kIncidentFile || name == "report.html" ||
-         name == "topology.svg" || name == "labels.json" || name == kContinuableFile || name == kModelFile ||
-         name == kAccountsFile || name.starts_with("peer-") || name.starts_with("model-");
+// Whether a regular file begins with `start`, or with as much of it as the file is long.
+bool begins_like(const fs::path& file, std::string_view start) {
+  std::error_code ignored;
+  if (!fs::is_regular_file(file, ignored)) return false;
+  std::string first(start.size(), '\0');
+  std::ifstream stream(file, std::ios::binary);
+  stream.read(first.data(), static_cast<std::streamsize>(first.size()));
+  first.resize(static_cast<std::size_t>(stream.gcount()));
+  return stream.is_open() && start.starts_with(first);
+}
+
+// A run creates the record files of all ranks before any of its results. They therefore show whether the
+// other files with our names are ours, and up to which rank. Returns 0 if no run has got that far.
+std::size_t recorded_peers(const std::string& directory) {
+  const auto count_in = [](const fs::path& place) {
+    PeerId peer = 0;
+    while (begins_like(place / record_file_name(peer), fmt::format("{{\"peer\":{},", peer))) ++peer;
+    return peer;
+  };
+  std::size_t peers = count_in(directory);
+  std::error_code ignored;
+  for (int number = 1; fs::exists(attempt_directory(directory, number), ignored); ++number)
+    peers = std::max<std::size_t>(peers, count_in(attempt_directory(directory, number)));
+  return peers;
+}
+
+// Returns the files of the ranks from `first` to before `end`. The records come last, and that of `first` at
+// the very end, so that a removal that is interrupted leaves the evidence for the remaining files.
+std::vector<std::string> names_of_peer_files(std::size_t first, std::size_t end) {
+  std::vector<std::string> names;
+  for (const auto name_of : {model_file_name, record_file_name})
+    for (std::size_t peer = end; peer > first; --peer)
+      names.push_back(name_of(static_cast<PeerId>(peer - 1)));
+  return names;
+}
+
+// Returns the results of a run of `peers` that exist in `directory`. A run of no peers has none.
+std::vector<std::string> existing_results(const std::string& directory, std::size_t peers) {
+  if (peers == 0) return {};
+  std::vector<std::string> names = {kSummaryFile,     kWatchFile,   kIncidentFile,
+                                    "report.html",    kDrawingFile, kLabelsFile,
+                                    kContinuableFile, kModelFile,   kAccountsFile};
+  std::ranges::move(names_of_peer_files(0, peers), std::back_inserter(names));
+  std::error_code ignored;
+  std::erase_if(names, [&](const std::string& name) {
+    return !fs::is_regular_file(fs::path(directory) / name, ignored);
+  });
+  return names;
+}
+
+Failure not_empty_error(const std::string& directory, std::string_view force_option) {
+  return fail(Errc::invalid_argument,
+              fmt::format("output directory {} is not empty; choose another, or overwrite it with {}",
+                          directory, force_option));
 }
 
 // Summarizes an unfinished run from its latest records. Metrics of the averaged model are unknown.
@@ -267,7 +321,11 @@ Result<DirectoryLock> DirectoryLock::take(const std::string& directory, Duration
     // The last owner may have removed the file since it was opened.
     if (::fstat(file.number(), &opened) != 0 || ::stat(path.c_str(), &named) != 0) file.close();
   }
-  const std::string owner = fmt::format("pid {} on {}", ::getpid(), control::machine_name());
+  // Closing another descriptor of the file would release the lock.
+  std::string earlier(kLockOwnerPrefix.size(), '\0');
+  if (::pread(file.number(), earlier.data(), earlier.size(), 0) > 0 && earlier != kLockOwnerPrefix)
+    return foreign_file_error(path);
+  const std::string owner = fmt::format("{}{} on {}", kLockOwnerPrefix, ::getpid(), control::machine_name());
   if (::ftruncate(file.number(), 0) != 0 || ::pwrite(file.number(), owner.data(), owner.size(), 0) < 0)
     return system_failure("cannot write to output directory", directory, errno);
   return DirectoryLock(directory, std::move(file));
@@ -285,31 +343,44 @@ bool is_in_use(const std::string& directory) {
   return file && (::fcntl(file.number(), F_GETLK, &whole) != 0 || whole.l_type != F_UNLCK);
 }
 
-Result<> clear_results(const DirectoryLock& lock, bool force, std::string_view force_option) {
+Failure foreign_file_error(const std::string& file) {
+  return fail(Errc::invalid_argument,
+              fmt::format("the run would replace {}, which no earlier run has written; move that file, or "
+                          "choose another output directory",
+                          file));
+}
+
+bool has_held_run(const std::string& directory) {
+  return begins_like(fs::path(directory) / kRunConfig, kRunConfigHeader) || recorded_peers(directory) > 0;
+}
+
+Result<> reject_foreign_files(const std::string& directory, std::size_t peers) {
+  std::error_code ignored;
+  if (fs::exists(fs::path(directory) / kRunConfig, ignored) && !has_held_run(directory))
+    return foreign_file_error(fs::path(directory) / kRunConfig);
+  const std::vector<std::string> results = existing_results(directory, recorded_peers(directory));
+  const std::set<std::string> own(results.begin(), results.end());
+  for (const std::string& name : existing_results(directory, peers))
+    if (!own.contains(name)) return foreign_file_error(fs::path(directory) / name);
+  return {};
+}
+
+Result<> clear_results(const DirectoryLock& lock, std::size_t peers, bool force,
+                       std::string_view force_option) {
   const std::string& directory = lock.directory();
-  std::error_code error;
-  // A run that failed at start-up leaves only these files.
-  const bool empty = std::ranges::all_of(fs::directory_iterator(directory, error), [](const auto& entry) {
-    const std::string name = entry.path().filename();
-    return name == kRunConfig || name == kHostsFile || name == kLockFile || name == kLatestRankFile ||
-           name == kInvitationIdFile || name == kStopRequestFile;
-  });
-  if (error) return system_failure("cannot read output directory", directory, error.value());
-
-  if (!force && !empty)
-    return fail(Errc::invalid_argument,
-                fmt::format("output directory {} is not empty; choose another, or overwrite it with {}",
-                            directory, force_option));
-
-  for (const fs::directory_entry& entry : fs::directory_iterator(directory, error)) {
-    if (!is_run_output(entry.path().filename().string()) || !entry.is_regular_file(error)) continue;
-    if (!fs::remove(entry, error))
-      return system_failure("cannot remove", entry.path().string(), error.value());
+  GOSSAMER_TRY(reject_foreign_files(directory, peers));
+  for (const std::string& name : existing_results(directory, recorded_peers(directory))) {
+    if (!force) return not_empty_error(directory, force_option);
+    const fs::path file = fs::path(directory) / name;
+    std::error_code error;
+    fs::remove(file, error);
+    if (error) return system_failure("cannot remove", file.string(), error.value());
   }
   return {};
 }
 
-Result<> prepare_output(const DirectoryLock& lock, bool force) {
+Result<> prepare_output(const DirectoryLock& lock, std::size_t peers, bool force,
+                        std::string_view force_option) {
   const std::string root = checkpoint_root(lock.directory());
   std::error_code ignored;
   const bool has_checkpoints = !list_checkpoints(root).empty();
@@ -317,7 +388,13 @@ Result<> prepare_output(const DirectoryLock& lock, bool force) {
     return fail(Errc::invalid_argument, fmt::format("{} contains checkpoints of an unfinished run; continue "
                                                     "it with --resume, or remove the checkpoints",
                                                     lock.directory()));
-  GOSSAMER_TRY(clear_results(lock, force));
+  GOSSAMER_TRY(clear_results(lock, peers, force, force_option));
+  GOSSAMER_TRY_ASSIGN(std::set<std::string> others, entries(lock.directory()));
+  // A run that failed at start-up leaves only these files.
+  for (const char* name :
+       {kRunConfig, kHostsFile, kLockFile, kLatestRankFile, kInvitationIdFile, kStopRequestFile})
+    others.erase(name);
+  if (!force && !others.empty()) return not_empty_error(lock.directory(), force_option);
   remove_member_lists(root);
   remove_run_id(root);
   prune_checkpoints(root, 0, std::numeric_limits<std::uint64_t>::max());
@@ -355,38 +432,36 @@ bool has_checkpoints_of(const std::string& directory, const RunConfig& run) {
 
 void remove_stale_peer_files(const std::string& directory, std::size_t peers) {
   std::error_code ignored;
-  for (const fs::directory_entry& entry : fs::directory_iterator(directory, ignored)) {
-    const std::string name = entry.path().filename();
-    const auto peer = static_cast<PeerId>(std::strtoul(name.c_str() + name.find('-') + 1, nullptr, 10));
-    if (peer >= peers && (name == record_file_name(peer) || name == model_file_name(peer)))
-      fs::remove(entry, ignored);
-  }
+  for (const std::string& name : names_of_peer_files(peers, recorded_peers(directory)))
+    fs::remove(fs::path(directory) / name, ignored);
 }
 
-Result<> prepare_to_resume(const DirectoryLock& lock, bool force) {
+Result<> prepare_to_resume(const DirectoryLock& lock, std::size_t peers, bool force) {
   const std::string& directory = lock.directory();
   if (!list_checkpoints(checkpoint_root(directory)).empty()) return {};
-  std::error_code ignored;
-  const bool has_results =
-      std::ranges::any_of(fs::directory_iterator(directory, ignored), [](const auto& entry) {
-        const std::string name = entry.path().filename();
-        return name == kSummaryFile || (name.starts_with("model") && is_run_output(name));
-      });
+  const bool has_results = std::ranges::any_of(
+      existing_results(directory, recorded_peers(directory)),
+      [](const std::string& name) { return name == kSummaryFile || name.ends_with(".safetensors"); });
   if (!force && has_results)
     return fail(Errc::invalid_argument,
                 fmt::format("{} contains results but no checkpoint to resume from; choose another directory "
                             "with --out, or overwrite it with --force",
                             directory));
   // Keep local checkpoint files, because another host may have the manifest that lists them.
-  return clear_results(lock, true);
+  return clear_results(lock, peers, true);
 }
 
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force) {
   if (resume)
-    GOSSAMER_TRY(prepare_to_resume(lock, force));
+    GOSSAMER_TRY(prepare_to_resume(lock, run.topology.peers, force));
   else
-    GOSSAMER_TRY(prepare_output(lock, force));
-  return write_file_atomically(lock.directory() + "/" + kRunConfig, std::string_view(to_yaml(run)));
+    GOSSAMER_TRY(prepare_output(lock, run.topology.peers, force));
+  return write_run_config(lock.directory(), run);
+}
+
+Result<> write_run_config(const std::string& directory, const RunConfig& run) {
+  return write_file_atomically(directory + "/" + kRunConfig,
+                               fmt::format("{}{}", kRunConfigHeader, to_yaml(run)));
 }
 
 }  // namespace gossamer

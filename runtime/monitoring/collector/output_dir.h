@@ -89,17 +89,28 @@ Result<> make_output_directory(const std::string& directory);
 // Fails with invalid_argument for a path such as "s3://bucket".
 Result<> reject_url(const std::string& directory);
 
-// Fails if the directory is not empty, unless `force` is set, which removes the previous run's results.
-// `force_option` is how the user sets it, for the error message.
-Result<> clear_results(const DirectoryLock& lock, bool force, std::string_view force_option = "--force");
+// Fails if a run of `peers` would replace a file that no run has written.
+Result<> reject_foreign_files(const std::string& directory, std::size_t peers);
+Failure foreign_file_error(const std::string& file);
 
-// Like clear_results(), but also removes the checkpoints of a finished run. Fails if the directory contains
-// checkpoints of an unfinished run.
-Result<> prepare_output(const DirectoryLock& lock, bool force);
+// Fails like reject_foreign_files(), and also if there are results of an earlier run, unless `force` is set,
+// which removes them. Other files may stay. `force_option` is how the user sets it, for the error message.
+Result<> clear_results(const DirectoryLock& lock, std::size_t peers, bool force,
+                       std::string_view force_option = "--force");
+
+// Like clear_results(), but needs `force` for any other files too, and also removes the checkpoints of a
+// finished run. Fails if the directory contains checkpoints of an unfinished run.
+Result<> prepare_output(const DirectoryLock& lock, std::size_t peers, bool force,
+                        std::string_view force_option = "--force");
 // Keeps all files if there are checkpoints. Otherwise prepares for a new run.
-Result<> prepare_to_resume(const DirectoryLock& lock, bool force);
+Result<> prepare_to_resume(const DirectoryLock& lock, std::size_t peers, bool force);
 // Calls prepare_to_resume() if `resume` is set and prepare_output() otherwise, then writes run.yaml.
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force);
+
+// Writes run.yaml, with a first line by which later runs know that they may replace it.
+Result<> write_run_config(const std::string& directory, const RunConfig& run);
+// Whether a run has begun in `directory`, even if it has failed at start-up.
+bool has_held_run(const std::string& directory);
 
 // Notes that a script's loop has ended with a checkpoint in `checkpoints`, and tells whether that is still
 // there. A later job may then continue in `directory` without overwriting anything that it cannot reproduce.
@@ -110,7 +121,7 @@ bool is_continuable(const std::string& directory);
 // length.
 bool has_checkpoints_of(const std::string& directory, const RunConfig& run);
 
-// Removes the records and models of ranks >= `peers`, after a run has resumed with fewer peers.
+// Removes the records and models that ranks >= `peers` have left, after a run has resumed with fewer peers.
 void remove_stale_peer_files(const std::string& directory, std::size_t peers);
 
 }  // namespace gossamer

@@ -17,6 +17,7 @@
 #include "runtime/control/rendezvous/node_size.h"
 #include "runtime/group/data_plane/config_fields.h"
 #include "runtime/launcher/restart_policy.h"
+#include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
 #include "runtime/monitoring/metrics/incidents.h"
@@ -80,7 +81,8 @@ bool has_unfinished_run(const fs::path& directory) {
   if (fs::exists(directory / kSummaryFile, ignored)) return false;
   const bool has_metrics = fs::exists(directory / record_file_name(0), ignored) ||
                            fs::exists(attempt_directory(directory, 1), ignored);
-  return (has_metrics && fs::exists(directory / kRunConfig, ignored)) || has_member_files(directory) ||
+  return (has_metrics && fs::exists(directory / kRunConfig, ignored) && has_held_run(directory)) ||
+         has_member_files(directory) ||
          std::ranges::any_of(fs::directory_iterator(directory, ignored), has_member_files);
 }
 
@@ -98,8 +100,8 @@ Result<> archive_attempt(const fs::path& directory, Log& log) {
   while (fs::exists(attempt_directory(directory, number), error)) ++number;
   const fs::path archive = attempt_directory(directory, number);
   GOSSAMER_TRY(make_output_directory(archive.string()));
-  if (fs::exists(directory / kRunConfig, error))  // a host that took over the metrics has none
-    fs::copy_file(directory / kRunConfig, archive / kRunConfig, error);
+  for (const char* name : {kRunConfig, kAccountsFile})  // a host that took over the metrics has no config
+    if (!error && fs::exists(directory / name, error)) fs::copy_file(directory / name, archive / name, error);
   for (const std::string& name : names)
     if (!error) fs::rename(directory / name, archive / name, error);
   if (error) return system_failure("cannot move the previous metrics to", archive.string(), error.value());
@@ -131,11 +133,13 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
   const bool continues =
       is_restart || has_unfinished_run(directory) || (!script.host && is_continuable(directory));
   const bool keeps_metrics = is_resumed || (continues && !force);
+  const std::size_t peers = script.config.topology.peers;
+  if (is_resumed && !continues) GOSSAMER_TRY(reject_foreign_files(directory, peers));
   if (keeps_metrics)
     GOSSAMER_TRY(archive_attempt(directory, *script.log));
   else
-    GOSSAMER_TRY(clear_results(lock, force, "force=True"));
-  GOSSAMER_TRY(write_file_atomically(directory + "/" + kRunConfig, std::string_view(to_yaml(script.config))));
+    GOSSAMER_TRY(clear_results(lock, peers, force, "force=True"));
+  GOSSAMER_TRY(write_run_config(directory, script.config));
   if (is_default) GOSSAMER_TRY(job.mark_directory(directory));
   return directory;
 }

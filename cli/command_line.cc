@@ -203,7 +203,12 @@ int run_command_line(const Command& program, std::vector<std::string> args) {
   } catch (const CLI::ParseError& error) {
     return report_usage_error(app, error, lacks_rest);
   }
-  return selected_command(program, app).run();
+  try {
+    return selected_command(program, app).run();
+  } catch (const std::bad_alloc&) {
+    return reject(program.name,
+                  {Errc::unsupported, "out of memory; use fewer peers, or a smaller model or input"});
+  }
 }
 
 int reject(std::string_view command, const Error& error) {

@@ -11,6 +11,7 @@
 #include "base/yaml.h"
 #include "cli/site.h"
 #include "cli/topology_variables.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
 #include "runtime/config/shorthands.h"
 
@@ -278,6 +279,7 @@ Result<int> run_user_program(RunArguments arguments, Environment environment, st
   Overrides& overrides = arguments.overrides;
   GOSSAMER_TRY(export_overrides(overrides, environment));
   GOSSAMER_TRY_ASSIGN(const RunConfig run, load_for_launcher(arguments, environment));
+  GOSSAMER_TRY(check_peer_count(run.topology.peers));
   GOSSAMER_TRY(check_topology_variables(run.topology, arguments.allowed_variables));
   if (arguments.quiet) environment["GOSSAMER_LOG"] = "warn";
   if (arguments.verbose) environment["GOSSAMER_LOG"] = "debug";

@@ -6,9 +6,10 @@
 #include <cmath>
 #include <filesystem>
 
-#include "base/file.h"
 #include "base/nearest.h"
+#include "base/text_file.h"
 #include "base/yaml.h"
+#include "runtime/config/check_run.h"
 #include "simulator/routing.h"
 #include "simulator/slurm_topology.h"
 #include "topologies/topology_file.h"
@@ -19,7 +20,8 @@ namespace {
 constexpr NumberRange kProbability{.min = 0, .max = 1};
 // If all messages were lost, a run would never end.
 constexpr NumberRange kLoss{.min = 0, .max = 0.9};
-constexpr CountRange kPeers{.max = 0xffffffff};
+constexpr CountRange kPeers{.max = kRunPeersMax - 1};
+constexpr double kEmulatedParametersMax = 1e13;
 
 Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
   const YamlValue value = map.find(key);
@@ -30,6 +32,7 @@ Delay read_delay(const YamlMap& map, std::string_view key, Delay fallback) {
     return delay;
   }
   const YamlMap how = value.map();
+  how.reject_keys_except({"uniform", "exponential", "least", "lognormal", "sigma"});
   if (const YamlValue uniform = how.find("uniform"); uniform.present()) {
     delay.kind = Delay::Kind::uniform;
     const auto ends = uniform.items();
@@ -83,6 +86,8 @@ double read_size(const YamlValue& value) {
   if (suffix.starts_with(' ')) suffix.remove_prefix(1);
   const double factor = factor_of_suffix(suffix);
   if (!(number * factor >= 1)) value.fail("is not a valid parameter count; expected a value such as 25.6 M");
+  if (number * factor > kEmulatedParametersMax)
+    value.fail(fmt::format("is out of range; it must be at most {:.0f} G", kEmulatedParametersMax / 1e9));
   return number * factor;
 }
 
@@ -91,13 +96,13 @@ PeerId read_peer(const YamlValue& value, const std::vector<PeerSpec>& members) {
   if (members.empty() || !value.is_scalar() ||
       value.text().find_first_not_of("0123456789") == std::string::npos)
     return static_cast<PeerId>(value.count(kPeers));
+  const auto named = std::ranges::find(members, value.text(), &PeerSpec::name);
+  if (named != members.end()) return static_cast<PeerId>(named - members.begin());
   std::vector<std::string> names;
   for (const PeerSpec& member : members) names.push_back(member.name);
-  const auto named = std::ranges::find(names, value.text());
-  if (named == names.end())
-    value.fail(
-        fmt::format("{} is not listed under `peers`; {}", value.text(), suggestion(value.text(), names)));
-  return static_cast<PeerId>(named - names.begin());
+  value.fail(
+      fmt::format("{} is not listed under `peers`; {}", value.text(), suggestion(value.text(), names)));
+  return 0;
 }
 
 // Parses ranks given as "0-7", "0-3, 8" or a YAML list, which may also name `members`.
@@ -108,7 +113,6 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
     return peers;
   }
   const std::string text = value.text();
-  constexpr std::size_t kMaxRange = 1 << 20;
   const char* at = text.data();
   const char* const end = at + text.size();
   for (bool more = true; more;) {
@@ -119,9 +123,13 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
       read = std::from_chars(read.ptr + 1, end, last);
     at = std::find_if(read.ptr, end, [](char c) { return c != ' '; });
     more = at != end && *at == ',';
-    if (read.ec != std::errc() || last < first || last - first > kMaxRange || (at != end && !more)) {
+    if (read.ec != std::errc() || last < first || (at != end && !more)) {
       value.fail(
           fmt::format("{} is not a valid list of ranks; expected a value such as 0-7 or [0, 1, 5]", text));
+      return {};
+    }
+    if (last > kPeers.max || peers.size() + (last - first) > kPeers.max) {
+      value.fail(fmt::format("is out of range; a run may have at most {} peers", kRunPeersMax));
       return {};
     }
     for (PeerId offset = 0; offset <= last - first; ++offset) peers.push_back(first + offset);
@@ -144,7 +152,7 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
     uplinks.push_back(static_cast<double>(value.rate()));
 
   const std::string path = std::filesystem::path(directory) / file.text();
-  const auto text = read_file(path, 16 << 20);
+  const auto text = read_text_file(path, kYamlBytesMax);
   const auto switches =
       text ? parse_slurm_topology(*text, path, nodes, peers_per_node, topology) : Failure(text.error());
   if (!switches) return file.fail(switches.error().message, switches.error().code);
@@ -183,13 +191,15 @@ void add_speed_change(const YamlMap& map, NetworkOptions& network) {
   network.changes.push_back(change);
 }
 
-void add_rack(const YamlMap& map, NetworkOptions& network) {
+// `in_racks` has the peers of the earlier racks.
+void add_rack(const YamlMap& map, std::set<PeerId>& in_racks, NetworkOptions& network) {
   RackOptions rack;
   rack.peers = read_peers(map.require("peers"), network.members);
   for (const PeerId peer : rack.peers)
-    if (network.rack_of(peer) < network.racks.size())
-      map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one",
-                                         peer_label(network.members, peer)));
+    if (in_racks.contains(peer))
+      return map.find("peers").fail(fmt::format("peer {} is already in another rack; remove it from one",
+                                                peer_label(network.members, peer)));
+  in_racks.insert(rack.peers.begin(), rack.peers.end());
   rack.uplink = read_bandwidth(map, "uplink");
   if (map.has("latency")) rack.latency = read_delay(map, "latency", {});
   network.racks.push_back(std::move(rack));
@@ -211,6 +221,7 @@ void add_partition(const YamlMap& map, FaultPlan& faults) {
   PartitionFault cut;
   cut.from = map.duration("from", {});
   cut.until = map.require("until").duration(kPositive);
+  map.require("peers", "specify one side of the partition, for example peers: [0, 1]");
   for (const std::uint64_t peer : map.counts("peers", {}, kPeers))
     cut.peers.push_back(static_cast<PeerId>(peer));
   cut.one_way = map.boolean("one_way", false);
@@ -308,23 +319,6 @@ Duration Delay::mean() const {
   return base;
 }
 
-LinkOptions NetworkOptions::link(PeerId from, PeerId to) const {
-  LinkOptions link{.from = from, .to = to, .both_ways = false};
-  for (const LinkOptions& other : links) {
-    const bool is_forward = other.from == from && other.to == to;
-    const bool is_backward = other.both_ways && other.from == to && other.to == from;
-    if (!is_forward && !is_backward) continue;
-    link.latency = other.latency;
-    link.bandwidth = other.bandwidth;
-    link.loss = other.loss;
-  }
-  const std::size_t rack = rack_of(from);
-  if (!link.latency && rack < racks.size() && rack != rack_of(to)) link.latency = racks[rack].latency;
-  if (!link.latency) link.latency = latency;
-  if (!link.bandwidth) link.bandwidth = bandwidth;
-  return link;
-}
-
 SpeedChange NetworkOptions::speed_at(Duration elapsed) const {
   const auto next = std::ranges::upper_bound(changes, elapsed, {}, &SpeedChange::at);
   return next == changes.begin() ? SpeedChange() : *std::prev(next);
@@ -355,7 +349,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
     network.peers = listed.peers;
     network.members = std::move(listed.members);
   } else {
-    network.peers = top.count("peers", network.peers, {.min = 1, .max = kPeers.max});
+    network.peers = top.count("peers", network.peers, {.min = 1, .max = kRunPeersMax});
   }
   network.latency = read_delay(top, "latency", network.latency);
   network.bandwidth = read_bandwidth(top, "bandwidth");
@@ -374,7 +368,8 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   const YamlMap clocks = top.map("clocks");
   network.clock_offset = clocks.duration("offset", network.clock_offset);
   network.clock_drift = clocks.number("drift", network.clock_drift, {.min = 0, .max = 0.1});
-  for (const YamlMap& map : top.maps("racks")) add_rack(map, network);
+  std::set<PeerId> in_racks;
+  for (const YamlMap& map : top.maps("racks")) add_rack(map, in_racks, network);
   for (const YamlMap& map : top.maps("links")) add_link(map, network);
   if (top.has("slurm")) {
     if (top.has("racks")) top.find("racks").fail("conflicts with `slurm`; keep one of them");
@@ -424,7 +419,7 @@ Result<FaultPlan> parse_faults(std::string_view yaml, const std::string& origin)
 }
 
 Result<NetworkOptions> load_network(const std::string& path) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 1 << 20));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_text_file(path, kYamlBytesMax));
   if (path.ends_with(".conf") || is_slurm_yaml(text))
     return fail(
         Errc::invalid_argument,
@@ -440,7 +435,7 @@ Result<NetworkOptions> load_network(const std::string& path) {
 }
 
 Result<FaultPlan> load_faults(const std::string& path) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, 1 << 20));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_text_file(path, kYamlBytesMax));
   return parse_faults(text, path);
 }
 

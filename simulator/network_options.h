@@ -88,9 +88,6 @@ struct NetworkOptions {
   SpeedChange speed_at(Duration elapsed) const;
   // Whether any delay or loss is random.
   bool random() const;
-  // Returns the options of a direct link (see Router). `latency` and `bandwidth` are always set, `loss` only
-  // if overridden.
-  LinkOptions link(PeerId from, PeerId to) const;
 };
 
 struct PartitionFault {

@@ -26,9 +26,12 @@ Router::Router(const NetworkOptions& network, std::size_t peers)
       for (const PeerId peer : group.peers) uplinks_[peer].push_back(shared_bandwidths_.size());
       shared_bandwidths_.insert(shared_bandwidths_.end(), 2, group.uplink);  // outgoing, then incoming
     }
-  if (!network.routed) return;
   for (const LinkOptions& link : network.links) {
     const auto add = [&](PeerId from, PeerId to) {
+      if (!network.routed) {
+        overrides_[{from, to}] = &link;
+        return;
+      }
       hops_[{from, to}] = {link.latency.value_or(network.latency), link.loss, shared_bandwidths_.size()};
       shared_bandwidths_.push_back(link.bandwidth.value_or(network.bandwidth));
     };
@@ -38,8 +41,14 @@ Router::Router(const NetworkOptions& network, std::size_t peers)
 }
 
 Route Router::switched_route(PeerId from, PeerId to) const {
-  const LinkOptions link = network_.link(from, to);
-  Route route{.latencies = {*link.latency}, .bandwidth = *link.bandwidth, .loss = link.loss};
+  LinkOptions link;
+  if (const auto found = overrides_.find({from, to}); found != overrides_.end()) link = *found->second;
+  const std::size_t rack = network_.rack_of(from);
+  if (!link.latency && rack < network_.racks.size() && rack != network_.rack_of(to))
+    link.latency = network_.racks[rack].latency;
+  Route route{.latencies = {link.latency.value_or(network_.latency)},
+              .bandwidth = link.bandwidth.value_or(network_.bandwidth),
+              .loss = link.loss};
   // Traffic climbs to the lowest common switch and descends from there.
   const std::vector<std::size_t>& up = uplinks_[from];
   const std::vector<std::size_t>& down = uplinks_[to];

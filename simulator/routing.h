@@ -55,6 +55,8 @@ class Router {
   std::vector<double> shared_bandwidths_;
   std::vector<std::vector<std::size_t>> uplinks_;  // by peer: outgoing uplinks above it, lowest first
   std::map<std::pair<PeerId, PeerId>, Hop> hops_;
+  std::map<std::pair<PeerId, PeerId>, const LinkOptions*>
+      overrides_;                                  // the links of a network that is not routed
   std::vector<std::vector<PeerId>> predecessors_;  // by source; computed on first use
 };
 

@@ -10,8 +10,9 @@
 #include <set>
 #include <sstream>
 
-#include "base/file.h"
+#include "base/text_file.h"
 #include "base/yaml.h"
+#include "runtime/config/check_run.h"
 #include "runtime/config/launch_info.h"
 
 namespace gossamer::sim {
@@ -36,8 +37,9 @@ std::string in_lower_case(std::string text) {
 
 Result<std::vector<std::string>> expand_names(const std::string& list, const std::string& location) {
   if (list == "(null)") return std::vector<std::string>();  // how scontrol prints an empty list
-  std::vector<std::string> names = expand_hosts(list);
-  for (const std::string& name : names)
+  Result<std::vector<std::string>> names = expand_hosts(list);
+  if (!names) return fail(location, names.error());
+  for (const std::string& name : *names)
     if (name.find_first_of("[]") != name.npos)
       return invalid_at(location,
                         fmt::format("invalid host list `{}`; expected a form such as n[01-16]", list));
@@ -114,7 +116,7 @@ Result<std::vector<SwitchEntry>> parse_conf_entries(std::string_view text, const
       if (depth == kMaxIncludeDepth)
         return invalid_at(location, "the Include lines form a cycle; remove one");
       const std::string path = std::filesystem::path(origin).parent_path() / fields[1];
-      const auto content = read_file(path);
+      const auto content = read_text_file(path, kYamlBytesMax);
       if (!content) return fail(location, content.error());
       GOSSAMER_TRY_ASSIGN(const auto included, parse_conf_entries(*content, path, depth + 1));
       entries.insert(entries.end(), included.begin(), included.end());
@@ -140,7 +142,7 @@ constexpr SlurmPlugin kSlurmPlugins[] = {{"tree", "switches", "switch"},
 // The other keys of a topology.yaml are for the scheduler, and every version of Slurm adds some.
 YamlMap ignoring_other_keys(const YamlValue& value) {
   const YamlMap map = value.map();
-  map.keys();
+  for (const std::string& key : map.keys()) map.find(key);
   return map;
 }
 
@@ -209,7 +211,8 @@ Result<std::vector<SwitchEntry>> parse_yaml_entries(std::string_view text, const
     return invalid_at(origin, fmt::format("topology {} has no switches; {}", name, choose));
   if (nodes.empty())
     return invalid_at(origin, fmt::format("topology {} is flat and lists no nodes; set slurm.nodes", name));
-  entries.push_back({.name = name, .location = origin, .nodes = expand_hosts(nodes)});
+  GOSSAMER_TRY_ASSIGN(std::vector<std::string> all, expand_hosts(nodes));
+  entries.push_back({.name = name, .location = origin, .nodes = std::move(all)});
   return entries;
 }
 
@@ -302,13 +305,14 @@ Result<std::vector<SlurmSwitch>> parse_slurm_topology(std::string_view text, con
   GOSSAMER_TRY_ASSIGN(
       const std::vector<SwitchEntry> entries,
       is_yaml ? parse_yaml_entries(text, origin, nodes, topology) : parse_conf_entries(text, origin));
-  std::vector<std::string> selected = expand_hosts(nodes);
+  GOSSAMER_TRY_ASSIGN(std::vector<std::string> selected, expand_hosts(nodes));
   NodeRanks ranks;
   for (const SwitchEntry& entry : entries)
     for (const std::string& node : entry.nodes)
       if (ranks.try_emplace(node).second && nodes.empty()) selected.push_back(node);
   if (selected.empty())
     return invalid_at(origin, "found no nodes; expected lines such as SwitchName=s0 Nodes=n[01-16]");
+  GOSSAMER_TRY(check_peer_count(selected.size() * peers_per_node));
   PeerId peers = 0;
   for (const std::string& node : selected) {
     if (!ranks.contains(node))

@@ -1,8 +1,12 @@
 #include "trainer/task_factory.h"
 
+#include <fmt/format.h>
+
 #include <utility>
 
 #include "base/check.h"
+#include "base/input_limits.h"
+#include "base/text.h"
 #include "trainer/partition.h"
 
 namespace gossamer {
@@ -21,6 +25,32 @@ Result<Split> data_of_run(const RunConfig& run, const TaskFactory::Inputs& input
   return given;
 }
 
+// Counts only what every algorithm needs, so that it never refuses a run that would fit.
+Result<> check_task_memory(const RunConfig& run, const Split& data, std::size_t peers) {
+  const TaskOptions& task = run.trainer.task;
+  if (!run.check_memory || is_pytorch(task) || run.trainer.device != "cpu") return {};
+  double parameters = 0;
+  double per_peer = 2 * sizeof(float);  // bytes per parameter: the model and its gradient
+  double shared = 0;
+  if (needs_data(task)) {
+    auto inputs = static_cast<double>(data.train->features);
+    if (task.kind == "mlp")
+      for (const std::size_t width : task.hidden)
+        parameters += std::exchange(inputs, static_cast<double>(width)) * static_cast<double>(width);
+    parameters += inputs * (data.train->classes > 2 ? static_cast<double>(data.train->classes) : 1);
+    per_peer += sizeof(float);  // the transposed weights
+  } else {
+    parameters = static_cast<double>(task.dimension);
+    per_peer += 2 * sizeof(double) + sizeof(float);  // see quadratic.cc
+    shared = 3 * sizeof(double) + sizeof(float);
+  }
+  return check_memory_need(
+      parameters * (shared + per_peer * static_cast<double>(peers)),
+      fmt::format("training {} of {} parameters", peers == 1 ? "a model" : fmt::format("{} models", peers),
+                  format_count(parameters)),
+      peers == 1 ? "use a smaller model" : "use a smaller model or fewer peers");
+}
+
 }  // namespace
 
 Result<TaskFactory> TaskFactory::create(const RunConfig& run, std::size_t peers, Inputs inputs) {
@@ -29,11 +59,13 @@ Result<TaskFactory> TaskFactory::create(const RunConfig& run, std::size_t peers,
   factory.batch_size_ = run.trainer.batch_size;
   factory.seed_ = run.seeds.batches;
   if (!needs_data(factory.options_)) {
+    GOSSAMER_TRY(check_task_memory(run, {}, inputs.peers_in_process));
     GOSSAMER_TRY_ASSIGN(factory.quadratic_,
                         make_quadratic(factory.options_, factory.batch_size_, 0, peers, factory.seed_));
     return factory;
   }
   GOSSAMER_TRY_ASSIGN(factory.data_, data_of_run(run, inputs));
+  GOSSAMER_TRY(check_task_memory(run, factory.data_, inputs.peers_in_process));
   GOSSAMER_TRY_ASSIGN(factory.shards_,
                       partition(*factory.data_.train, run.trainer.partition, peers, run.seeds.partition));
   factory.torch_ = std::move(inputs.torch);

@@ -19,9 +19,11 @@ class TaskFactory {
   struct Inputs {
     Split data = {};                         // optional preloaded result of load_data()
     std::shared_ptr<TorchPeers> torch = {};  // required by the task `pytorch`
+    std::size_t peers_in_process = 1;
   };
 
-  // Errors: those of load_data() and partition(); invalid_argument if a PyTorch task has no model.
+  // Errors: those of load_data() and partition(); invalid_argument if a PyTorch task has no model;
+  // unsupported if the peers of this process cannot fit into its memory.
   static Result<TaskFactory> create(const RunConfig& run, std::size_t peers, Inputs inputs);
 
   // See make_task() for `device` and the errors. The task may outlive this object.

@@ -688,7 +688,14 @@ Result<> check_compatibility(const RunConfig& run) {
   return {};
 }
 
+Result<> check_peer_count(std::size_t peers) {
+  if (peers <= kRunPeersMax) return {};
+  return fail(Errc::invalid_argument,
+              fmt::format("a run may have at most {} peers, but this one has {}", kRunPeersMax, peers));
+}
+
 Result<> check_run(const RunConfig& run) {
+  GOSSAMER_TRY(check_peer_count(run.topology.peers));
   const Result<> status = given_names(run.topology).apply(check_compatibility(run));
   if (!status) return fail(run.name, status.error());
   return {};

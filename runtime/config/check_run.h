@@ -21,6 +21,11 @@
 
 namespace gossamer {
 
+inline constexpr std::size_t kRunPeersMax = 100'000;
+
+// Fails with invalid_argument if a real or simulated run cannot have that many peers.
+Result<> check_peer_count(std::size_t peers);
+
 // Applies all rules. The error starts with the run's name.
 Result<> check_run(const RunConfig& run);
 

@@ -48,6 +48,13 @@ bool parse(std::string_view text, std::size_t* value) {
   return error == std::errc() && end == text.data() + text.size();
 }
 
+constexpr std::size_t kExpandedHostsMax = 100'000;
+
+// Slurm itself allows no more nodes than expand_hosts() does.
+std::vector<std::string> slurm_step_nodes(const Environment& environment) {
+  return expand_hosts(value_of(environment, "SLURM_STEP_NODELIST")).value_or(std::vector<std::string>());
+}
+
 // Maps a job ID to a port below the ephemeral range.
 std::size_t port_of(std::size_t job) { return 20000 + job % 10000; }
 std::size_t port_of(std::string_view job) { return port_of(std::hash<std::string_view>()(job)); }
@@ -151,7 +158,11 @@ Result<const LauncherVariables*> innermost_launcher(const Environment& environme
   };
   const LauncherVariables* inner = present.front();
   for (const LauncherVariables* other : present) {
-    if (position(other) == position(inner)) continue;
+    if (position(other) == position(inner)) {
+      // RANK and WORLD_SIZE only repeat Slurm's values, as in Enroot's containers, and Slurm knows the job.
+      if (inner->name == "torchrun" && other->name == "Slurm") inner = other;
+      continue;
+    }
     const bool larger = position(inner).first > position(other).first;
     if (is_slurm(*other, environment) && (inner->name != "torchrun" || larger)) continue;
     if (other->name != "torchrun" || position(other).first <= position(inner).first)
@@ -177,8 +188,7 @@ void read_slurm_environment(const Environment& environment, LaunchInfo& info) {
   if (!info.rendezvous.empty()) return;
   // The node name of a single-node job may not resolve outside Slurm.
   std::vector<std::string> hosts = {"127.0.0.1"};
-  if (value_of(environment, "SLURM_STEP_NUM_NODES") != "1")
-    hosts = expand_hosts(value_of(environment, "SLURM_STEP_NODELIST"));
+  if (value_of(environment, "SLURM_STEP_NUM_NODES") != "1") hosts = slurm_step_nodes(environment);
   // Fibonacci hashing spreads the ports of consecutive jobs, which may share a node.
   if (!hosts.empty()) info.rendezvous = control::format_host_port(hosts.front(), port_of(job * 6181 + step));
   // With --distribution=arbitrary and in heterogeneous jobs, task 0 can be on any node.
@@ -214,7 +224,6 @@ void read_launcher_environment(const LauncherVariables& launcher, const Environm
 
 // Expands one entry such as "n[07-08,12]-ib".
 void expand_host(const std::string& host, std::vector<std::string>* hosts) {
-  constexpr std::size_t kHostsMax = 100'000;
   const std::size_t open = host.find('[');
   const std::size_t close = host.find(']', std::min(open, host.size()));
   // IPv6 addresses also use brackets.
@@ -230,7 +239,7 @@ void expand_host(const std::string& host, std::vector<std::string>* hosts) {
     std::size_t number = 0;
     std::size_t end = 0;
     if (!parse(first, &number) || !parse(last, &end) || end < number) return hosts->push_back(host);
-    for (; number <= end && hosts->size() < kHostsMax; ++number)
+    for (; number <= end && hosts->size() <= kExpandedHostsMax; ++number)
       expand_host(
           fmt::format("{}{:0{}}{}", host.substr(0, open), number, first.size(), host.substr(close + 1)),
           hosts);
@@ -323,7 +332,7 @@ Result<std::size_t> rank_from_text(std::string_view text, std::string_view origi
 // Whether Slurm's layout of the whole step differs from `hosts`. All tasks then fail at once, instead of
 // waiting for the misplaced ones. Returns false if that cannot be told from the node names.
 bool slurm_layout_differs(const std::vector<std::string>& hosts, const Environment& environment) {
-  const std::vector<std::string> nodes = expand_hosts(value_of(environment, "SLURM_STEP_NODELIST"));
+  const std::vector<std::string> nodes = slurm_step_nodes(environment);
   const std::vector<std::size_t> tasks = slurm_tasks_per_node(environment);
   if (nodes.size() != tasks.size() || std::reduce(tasks.begin(), tasks.end()) != hosts.size() ||
       std::ranges::count(hosts, value_of(environment, "SLURMD_NODENAME")) == 0)
@@ -410,7 +419,7 @@ void set_local_position(const Environment& environment, const std::vector<std::s
 
 }  // namespace
 
-std::vector<std::string> expand_hosts(std::string_view list) {
+Result<std::vector<std::string>> expand_hosts(std::string_view list) {
   std::vector<std::string> hosts;
   while (!list.empty()) {
     std::size_t end = 0;
@@ -421,6 +430,11 @@ std::vector<std::string> expand_hosts(std::string_view list) {
       if (list[end] == ']') in_brackets = false;
     }
     if (end > 0) expand_host(std::string(list.substr(0, end)), &hosts);
+    if (hosts.size() > kExpandedHostsMax)
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("a host list may have at most {} hosts, which `{:.80}` exceeds; check its ranges",
+                      kExpandedHostsMax, list.substr(0, end)));
     list.remove_prefix(std::min(end + 1, list.size()));
   }
   return hosts;

@@ -86,7 +86,7 @@ Result<> find_rendezvous(LaunchInfo& info, const Environment& environment, const
 Result<> check_rendezvous(const std::string& address);
 
 // Expands a Slurm host list: "n[07-08,12],login1" gives n07, n08, n12 and login1. Entries without a valid
-// range are returned unchanged.
-std::vector<std::string> expand_hosts(std::string_view list);
+// range are returned unchanged. Errors: invalid_argument for more than 100,000 hosts.
+Result<std::vector<std::string>> expand_hosts(std::string_view list);
 
 }  // namespace gossamer

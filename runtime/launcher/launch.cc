@@ -892,7 +892,10 @@ void Launcher::report_interruption(LaunchReport& report) const {
     const bool unsaved = child.status.signal == SIGKILL || child.status.code == exit_code(Errc::io);
     if (!unsaved || !child.stop_requested || child.paused || child.abandoned) continue;
     report.failed = i;
-    report.exit_code = child.status.signal != 0 ? exit_code(Errc::peer_gone) : child.status.code;
+    if (interrupted_twice_ && child.status.killed)
+      report.exit_code = exit_code(Errc::interrupted);  // the user has aborted the job
+    else
+      report.exit_code = child.status.signal != 0 ? exit_code(Errc::peer_gone) : child.status.code;
   }
 }
 

@@ -107,6 +107,27 @@ def test_second_ctrl_c_aborts():
             job.send_signal(signal.SIGINT)
             time.sleep(0.2)
         assert "killed after a second signal" in job.stdout.read()
+    assert job.returncode == 143
+
+
+def test_simulation_that_stops_on_request_has_not_failed():
+    def run(stops):
+        model = numpy.ones(8, "float32")
+        with gossamer.Session(model, algorithm="d-psgd") as session:
+            session.resume("checkpoints")
+            steps = []
+            for step in session.steps(20):
+                steps.append(step)
+                session.exchange(model, 1.0)
+                if stops and step == 3:
+                    session.request_stop()
+            session.finish(model)
+        return steps[0]
+
+    with pytest.raises(SystemExit) as stopped:
+        gossamer.simulate(run, 3, params={"stops": True})
+    assert stopped.value.code == 130
+    assert 3 < gossamer.simulate(run, 3, params={"stops": False}).values[0] < 20
 
 
 def test_plain_loop_saves_during_a_long_evaluation():

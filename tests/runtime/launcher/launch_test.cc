@@ -525,7 +525,7 @@ TEST_F(LaunchProcess, SecondSignalKillsChildren) {
   std::this_thread::sleep_for(std::chrono::milliseconds(200));
   EXPECT_TRUE(is_running(child)) << "the first signal must not kill";
   ::kill(launcher_, SIGINT);
-  EXPECT_EQ(end(), 5);
+  EXPECT_EQ(end(), 143);
   EXPECT_FALSE(is_running(child));
 }
 

@@ -297,15 +297,28 @@ Result<std::string> finished_result(const std::string& directory) {
                        summary.mean_model_accuracy, directory + "/report.html");
 }
 
-// Returns the current dashboard address for `target`.
-Result<std::string> dashboard_address_of(const std::string& target) {
+// Parses the URL that a run logs, or HOST:PORT, which has no token.
+DashboardAddress parse_dashboard_url(std::string_view url) {
+  constexpr std::string_view kScheme = "http://";
+  constexpr std::string_view kQuery = "?token=";
+  if (url.starts_with(kScheme)) url.remove_prefix(kScheme.size());
+  DashboardAddress dashboard;
+  dashboard.address = url.substr(0, url.find_first_of("/?"));
+  if (const std::size_t query = url.find(kQuery); query != url.npos)
+    dashboard.token = url.substr(query + kQuery.size());
+  return dashboard;
+}
+
+// Returns the current dashboard of `target`.
+Result<DashboardAddress> dashboard_of(const std::string& target) {
   std::error_code ignored;
   if (!std::filesystem::is_directory(target, ignored)) {
-    if (target.find(':') != std::string::npos) return target;
+    if (target.find(':') != std::string::npos) return parse_dashboard_url(target);
     return fail(Errc::not_found,
                 fmt::format("directory {} does not exist; specify an output directory or HOST:PORT", target));
   }
   const auto dashboard = read_dashboard_address(target);
+  if (!dashboard && dashboard.error().code == Errc::io) return dashboard;  // as for another user's run
   if (const auto runs = find_output_dirs(target);
       !dashboard && !is_in_use(target) && runs && runs->front() == target)
     return fail(
@@ -313,7 +326,7 @@ Result<std::string> dashboard_address_of(const std::string& target) {
         fmt::format("the run in {0} ended early; `gossamer report {0}` shows the partial results", target));
   if (!dashboard)
     return fail(Errc::not_found, fmt::format("no active run with a dashboard found in {}", target));
-  if (!dashboard->loopback || dashboard->host == control::machine_name()) return dashboard->address;
+  if (!dashboard->loopback || dashboard->host == control::machine_name()) return dashboard;
   if (!is_in_use(target))
     return fail(Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly; its dashboard was on {}",
                                              target, dashboard->host));
@@ -322,27 +335,28 @@ Result<std::string> dashboard_address_of(const std::string& target) {
       Errc::unsupported,
       fmt::format(
           "the dashboard only listens on localhost of {0}; run this command there, or use an ssh tunnel:\n"
-          "  ssh -N -L {1}:{2} {0} & gossamer watch 127.0.0.1:{1}",
-          dashboard->host, port, dashboard->address));
+          "  ssh -N -L {1}:{2} {0} & gossamer watch 'http://127.0.0.1:{1}/?token={3}'",
+          dashboard->host, port, dashboard->address, dashboard->token));
 }
 
-// Calls read_events(). If the dashboard requires an access token, appends it to the URL in `page`.
-Result<> follow(const std::string& address, std::string* page,
-                const std::function<bool(const ServerEvent&)>& handle) {
-  auto read = read_events(address, "", kTimeout, handle);
-  if (read || read.error().code != Errc::version) return read;
-  GOSSAMER_TRY_ASSIGN(const std::string token, dashboard_token());
-  *page += "?token=" + token;
-  read = read_events(address, token, kTimeout, handle);
-  if (read || read.error().code != Errc::version) return read;
+// Calls read_events(). If the dashboard asks for a token and `dashboard` has none, sets it to the user's.
+Result<> follow(DashboardAddress& dashboard, const std::function<bool(const ServerEvent&)>& handle) {
+  auto read = read_events(dashboard.address, dashboard.token, kTimeout, handle);
+  const auto was_rejected = [&] { return !read && read.error().code == Errc::version; };
+  if (const auto token = dashboard_token(); was_rejected() && dashboard.token.empty() && token) {
+    dashboard.token = *token;
+    read = read_events(dashboard.address, dashboard.token, kTimeout, handle);
+  }
+  if (!was_rejected()) return read;
   return fail(
       Errc::version,
-      fmt::format("{} rejected the access token; set GOSSAMER_KEY_FILE to the key of that run", address));
+      fmt::format("{} rejected the access token; specify the run's output directory, or the URL in its log",
+                  dashboard.address));
 }
 
-// Explains why the dashboard at `address`, which belongs to `target`, has never answered.
-Error explain_missing_dashboard(const std::string& target, const std::string& address, const Error& cause) {
-  if (address == target)
+// Explains why the dashboard of `target` has never answered.
+Error explain_missing_dashboard(const std::string& target, const Error& cause) {
+  if (std::error_code ignored; !std::filesystem::is_directory(target, ignored))
     return {Errc::not_found,
             fmt::format("no run found: {}; if it has finished, specify its output directory", cause.message)};
   return {Errc::peer_gone, fmt::format("the run in {} terminated unexpectedly: {}", target, cause.message)};
@@ -363,17 +377,16 @@ Result<int> watch(const std::string& target) {
       fmt::print("{}\n", end);
       return 0;
     }
-    GOSSAMER_TRY_ASSIGN(const std::string address, dashboard_address_of(target));
-    std::string page = "http://" + address + "/";
-    const Result<> client = follow(address, &page, [&](const ServerEvent& event) {
+    GOSSAMER_TRY_ASSIGN(DashboardAddress dashboard, dashboard_of(target));
+    const Result<> client = follow(dashboard, [&](const ServerEvent& event) {
       if (stdout_closed()) return false;
       last_event = clock.now();
       run.take(event);
       if (!run.known() || event.name != "now") return true;
       if (terminal)
-        screen.show(run, page);
+        screen.show(run, dashboard.url());
       else
-        transcript.show(run, page, clock.now());
+        transcript.show(run, dashboard.url(), clock.now());
       return !run.ended();
     });
     if (!client && client.error().code != Errc::peer_gone) return Failure(client.error());
@@ -384,7 +397,7 @@ Result<int> watch(const std::string& target) {
     }
     // Retry: the run may have just finished, or another peer may take over as metrics aggregator.
     if (!run.known() && !client) {
-      if (was_refused) return Failure(explain_missing_dashboard(target, address, client.error()));
+      if (was_refused) return Failure(explain_missing_dashboard(target, client.error()));
       was_refused = true;
     }
     if (clock.now() - last_event > kTimeout)
@@ -399,8 +412,8 @@ Command watch_command() {
   const auto target = std::make_shared<std::string>();
   return {.name = "watch",
           .help = "Monitor a running job in the terminal",
-          .arguments = {{"RUN", target.get(), "Output directory of the run, or HOST:PORT of its dashboard",
-                         "", true}},
+          .arguments = {{"RUN", target.get(),
+                         "Output directory of the run, or URL or HOST:PORT of its dashboard", "", true}},
           .run = [target] {
             const auto code = watch(*target);
             return code ? *code : reject("gossamer watch", code.error());

@@ -328,8 +328,9 @@ def test_killed_peer_rejoins_in_new_step():
         address,
         **slurm().env,
     )
-    page = json.loads((cluster().directory / f"out/elastic-{job}.0/watch.json").read_text())["address"]
-    read = f'import urllib.request; print(urllib.request.urlopen("http://{page}/metrics").read())'
+    page = json.loads((cluster().directory / f"out/elastic-{job}.0/watch.json").read_text())
+    url = f"http://{page['address']}/metrics?token={page['token']}"
+    read = f'import urllib.request; print(urllib.request.urlopen("{url}").read())'
     wait_until(
         lambda: 'peer="3",host="n2"' in start(sys.executable, "-c", read).communicate()[0],
         "the metrics to name the new host",

@@ -52,16 +52,6 @@ std::string_view token_of(std::string_view query) {
   return {};
 }
 
-// Returns true if a Host header such as "127.0.0.1:8080" names a loopback address.
-bool is_loopback_host(std::string_view host) {
-  if (host.starts_with("[")) return host.starts_with("[::1]");
-  host = host.substr(0, host.find(':'));
-  if (host == "localhost") return true;
-  error_code parse_error;
-  const auto address = asio::ip::make_address(host, parse_error);
-  return !parse_error && address.is_loopback();
-}
-
 }  // namespace
 
 class HttpServer::Impl {
@@ -165,22 +155,13 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
   }
 
   bool permitted(const Request& request, std::string_view query) {
-    const std::string& token = server_.options_.token;
-    const auto header = [&](http::field name) {
-      const auto value = request[name];
-      return std::string_view(value.data(), value.size());
-    };
-    if (token.empty()) {
-      if (is_loopback_host(header(http::field::host))) return true;
-      reply(http::status::forbidden,
-            {"text/plain", fmt::format("invalid Host header; use http://{}/\n", server_.address_)});
-      return false;
-    }
-    std::string_view bearer = header(http::field::authorization);
+    const auto authorization = request[http::field::authorization];
+    std::string_view bearer(authorization.data(), authorization.size());
     bearer.remove_prefix(bearer.starts_with("Bearer ") ? 7 : bearer.size());
-    if (constant_time_equal(bearer, token) || constant_time_equal(token_of(query), token)) return true;
+    for (const std::string& token : server_.options_.tokens)
+      if (constant_time_equal(bearer, token) || constant_time_equal(token_of(query), token)) return true;
     reply(http::status::unauthorized,
-          {"text/plain", "missing or wrong token; `gossamer watch HOST:PORT` prints the full URL\n"});
+          {"text/plain", "missing or wrong token; the run's log and `gossamer watch` show the full URL\n"});
     return false;
   }
 
@@ -248,22 +229,12 @@ class HttpServer::Connection : public std::enable_shared_from_this<Connection> {
   std::uint64_t seen_ = 0;  // version of the last event sent
 };
 
-Result<> HttpServer::check(const Options& options) {
-  error_code error;
-  const auto address = asio::ip::make_address(options.address, error);
-  if (error)
-    return fail(Errc::invalid_argument, fmt::format("{} is not a valid IP address", options.address));
-  if (!options.token.empty() || address.is_loopback()) return {};
-  return fail(
-      Errc::invalid_argument,
-      fmt::format("{} is reachable from other hosts, so the dashboard requires a token", options.address));
-}
-
 Result<> HttpServer::Impl::listen() {
-  GOSSAMER_TRY(check(options_));
   const std::string where = control::format_host_port(options_.address, options_.port);
   error_code error;
   const Tcp::endpoint endpoint(asio::ip::make_address(options_.address, error), options_.port);
+  if (error)
+    return fail(Errc::invalid_argument, fmt::format("{} is not a valid IP address", options_.address));
   acceptor_.open(endpoint.protocol(), error);
   if (!error) acceptor_.set_option(asio::socket_base::reuse_address(true), error);
   if (!error) acceptor_.bind(endpoint, error);

@@ -3,8 +3,7 @@
 // The server calls the Site on a background thread. It stores only the latest data for each event name, so
 // slow clients skip intermediate values and memory use stays bounded.
 //
-// Without a token, the server binds only loopback addresses and requires a loopback Host header. The latter
-// prevents DNS rebinding attacks.
+// Every request needs a token, also on loopback, which all users of the host and their browsers reach.
 #pragma once
 
 #include <cstdint>
@@ -13,6 +12,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <vector>
 
 #include "base/clock.h"
 #include "base/result.h"
@@ -24,8 +24,9 @@ class HttpServer {
   struct Options {
     std::string address = "127.0.0.1";
     std::uint16_t port = 0;  // 0 selects a free port
-    // If set, every request must include it as ?token=... or "Authorization: Bearer ...".
-    std::string token = {};
+    // Every request must include one of these as ?token=... or "Authorization: Bearer ...". None may be
+    // empty.
+    std::vector<std::string> tokens = {};
   };
 
   struct Page {
@@ -47,10 +48,7 @@ class HttpServer {
     virtual Duration refresh(const Publish& publish) = 0;
   };
 
-  // Errors: invalid_argument if the address is malformed, or is not loopback and there is no token.
-  static Result<> check(const Options& options);
-
-  // `site` must outlive the server. Errors: those of check(), address_in_use, io.
+  // `site` must outlive the server. Errors: invalid_argument if the address is malformed, address_in_use, io.
   static Result<std::unique_ptr<HttpServer>> start(Options options, Site& site);
   // Refreshes once more and gives subscribers up to one second to receive the final events.
   ~HttpServer();

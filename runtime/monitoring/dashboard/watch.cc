@@ -2,10 +2,9 @@
 
 #include <fmt/format.h>
 #include <fmt/ranges.h>
-#include <openssl/hmac.h>
+#include <sys/stat.h>
 
 #include <algorithm>
-#include <array>
 #include <charconv>
 #include <filesystem>
 #include <span>
@@ -25,6 +24,7 @@ namespace gossamer {
 namespace {
 
 constexpr Duration kRefreshEvery = std::chrono::seconds(1);
+constexpr std::size_t kTokenBytes = 16;
 constexpr double kAnnounceAfterSeconds = 2;  // shorter runs do not log the URL
 
 // Parses "8080", "127.0.0.1:8080" or "eth0:8080". An empty setting selects a free loopback port.
@@ -37,16 +37,23 @@ Result<HttpServer::Options> options_of(const std::string& setting) {
     GOSSAMER_TRY_ASSIGN(const control::ListenAddress listening, control::resolve_listen_address(given.host));
     options.address = listening.bind.to_string();
     port = std::to_string(given.port);
-    if (!listening.loopback_only) {
-      GOSSAMER_TRY_ASSIGN(options.token, dashboard_token());
-    }
   }
   const auto [end, error] = std::from_chars(port.data(), port.data() + port.size(), options.port);
   if (error != std::errc() || end != port.data() + port.size())
     return fail(Errc::invalid_argument,
                 fmt::format("{} is not a valid port; use off, 8080 or 127.0.0.1:8080", setting));
-  GOSSAMER_TRY(HttpServer::check(options));
   return options;
+}
+
+// Only this user may read the file, because it contains the token.
+Result<> write_dashboard_address(const std::string& directory, const DashboardAddress& dashboard) {
+  const std::string path = directory + "/" + kWatchFile;
+  const nlohmann::ordered_json object = {
+      {"host", dashboard.host}, {"address", dashboard.address}, {"token", dashboard.token}};
+  return write_file_atomically(path, [&](int descriptor) {
+    (void)::fchmod(descriptor, S_IRUSR | S_IWUSR);  // a file system without permissions has its own rules
+    return write_all(descriptor, object.dump() + "\n", path);
+  });
 }
 
 // Serves the dashboard of one run.
@@ -64,12 +71,17 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   }
 
   Result<> serve(HttpServer::Options options) {
-    endpoint_.loopback = options.token.empty();
+    GOSSAMER_TRY_ASSIGN(endpoint_.token, random_key());
+    endpoint_.token.resize(2 * kTokenBytes);
     const std::uint16_t wanted = options.port;
-    // Reuse the previous port, so that open browser tabs reconnect after an aggregator change or a resume.
-    if (const auto before = read_dashboard_address(directory_);
-        wanted == 0 && before && before->host == endpoint_.host)
-      if (const auto endpoint = control::parse_host_port(before->address)) options.port = endpoint->port;
+    // Reuse the previous URL, so that open browser tabs reconnect after an aggregator change or a resume.
+    if (const auto before = read_dashboard_address(directory_); before && before->host == endpoint_.host) {
+      if (before->token.size() == endpoint_.token.size()) endpoint_.token = before->token;
+      if (const auto endpoint = control::parse_host_port(before->address); endpoint && wanted == 0)
+        options.port = endpoint->port;
+    }
+    options.tokens = {endpoint_.token};
+    if (auto token = dashboard_token()) options.tokens.push_back(*std::move(token));
     auto server = HttpServer::start(options, *this);
     if (!server && server.error().code == Errc::address_in_use) {
       options.port = 0;
@@ -84,9 +96,7 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
     if (wanted != 0 && wanted != server_->port())
       log_.warn("port {} is in use; serving the dashboard at {} instead", wanted, endpoint_.address);
     if (directory_.empty()) return {};
-    const nlohmann::ordered_json endpoint = {{"host", endpoint_.host}, {"address", endpoint_.address}};
-    const auto written =
-        write_file_atomically(directory_ + "/" + kWatchFile, std::string_view(endpoint.dump() + "\n"));
+    const auto written = write_dashboard_address(directory_, endpoint_);
     wrote_address_ = written.has_value();
     return written;
   }
@@ -94,13 +104,8 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
   // RunObserver, called on the training thread
   void status_report(PeerId peer, const StatusReport& status_report) override {
     if (peer == aggregator_ && status_report.seconds >= kAnnounceAfterSeconds &&
-        !std::exchange(announced_, true)) {
-      // Other users may be able to read the log, so it omits the token.
-      if (endpoint_.loopback)
-        log_.info("watch this run at http://{}/", endpoint_.address);
-      else
-        log_.info("watch this run: gossamer watch {}", endpoint_.address);
-    }
+        !std::exchange(announced_, true))
+      log_.info("watch this run at {}", endpoint_.url());
     post_update([=, this](Time now) {
       const std::uint64_t steps = run_.info().steps;
       run_.status_report(peer, status_report, now);
@@ -183,13 +188,8 @@ class Dashboard final : public RunObserver, private HttpServer::Site {
 // The token appears in URLs, so it is an HMAC that does not reveal the key.
 Result<std::string> dashboard_token() {
   GOSSAMER_TRY_ASSIGN(const Key key, load_key());
-  constexpr std::string_view kPurpose = "gossamer page";
-  std::array<unsigned char, EVP_MAX_MD_SIZE> hash{};
-  if (::HMAC(::EVP_sha256(), key.secret.data(), static_cast<int>(key.secret.size()),
-             reinterpret_cast<const unsigned char*>(kPurpose.data()), kPurpose.size(), hash.data(),
-             nullptr) == nullptr)
-    return fail(Errc::unsupported, "OpenSSL does not support SHA-256");
-  return fmt::format("{:02x}", fmt::join(std::span(hash).first(16), ""));
+  const auto hash = hmac(key.secret, "gossamer page");
+  return fmt::format("{:02x}", fmt::join(std::span(hash).first(kTokenBytes), ""));
 }
 
 Result<DashboardAddress> read_dashboard_address(const std::string& directory) {
@@ -202,6 +202,7 @@ Result<DashboardAddress> read_dashboard_address(const std::string& directory) {
   ObjectReader reader(*object);
   reader("host", endpoint.host);
   reader("address", endpoint.address);
+  reader("token", endpoint.token);
   if (const auto done = reader.done(); !done) return fail(path, done.error());
   GOSSAMER_TRY_ASSIGN(const control::HostPort at, control::parse_host_port(endpoint.address));
   boost::system::error_code error;

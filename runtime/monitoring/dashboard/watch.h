@@ -5,6 +5,8 @@
 //
 // The metrics aggregator serves it from a background thread. A peer that takes over as aggregator reuses the
 // port if possible. kWatchFile in the output directory records the address.
+//
+// A client needs one of two tokens: the run's own, which the log and kWatchFile contain, or the user's.
 #pragma once
 
 #include <string>
@@ -20,12 +22,15 @@ namespace gossamer {
 struct DashboardAddress {
   std::string host;      // host name
   std::string address;   // host:port
+  std::string token;     // valid only for this run
   bool loopback = true;  // reachable only from `host`
+
+  std::string url() const { return "http://" + address + "/?token=" + token; }
 };
 Result<DashboardAddress> read_dashboard_address(const std::string& directory);
 
-// Returns the access token for dashboards on non-loopback addresses. It is derived from the user's key and is
-// the same for all runs. Errors: those of load_key().
+// Returns the user's access token. It is derived from the key and is the same for all runs, so it must not be
+// logged. Errors: those of load_key().
 Result<std::string> dashboard_token();
 
 // Validates the value of `report.watch`.

@@ -77,9 +77,9 @@ def test_script_shows_its_progress_even_during_a_long_step(output, launcher, tmp
 
 def test_dashboard_knows_the_total_of_epochs(tmp_path):
     def shown_total():
-        address = json.loads((tmp_path / "out/watch.json").read_text())["address"]
+        page = json.loads((tmp_path / "out/watch.json").read_text())
         opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-        with opener.open(f"http://{address}/state") as reply:
+        with opener.open(f"http://{page['address']}/state?token={page['token']}") as reply:
             return json.load(reply)["run"]["steps"]
 
     model = torch.nn.Linear(2, 1)

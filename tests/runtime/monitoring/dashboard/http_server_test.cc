@@ -25,6 +25,7 @@ using testing::HasSubstr;
 using testing::StartsWith;
 using Tcp = boost::asio::ip::tcp;
 constexpr Duration kTestTimeout = std::chrono::seconds(30);
+constexpr const char* kToken = "right";
 
 class FakeSite final : public HttpServer::Site {
  public:
@@ -43,8 +44,8 @@ class FakeSite final : public HttpServer::Site {
 
 class HttpServerTest : public testing::Test {
  protected:
-  void serve(const std::string& token = "") {
-    auto server = HttpServer::start({.token = token}, site_);
+  void serve(const std::vector<std::string>& tokens = {kToken}) {
+    auto server = HttpServer::start({.tokens = tokens}, site_);
     ASSERT_TRUE(server) << server.error().message;
     server_ = std::move(*server);
   }
@@ -63,7 +64,8 @@ class HttpServerTest : public testing::Test {
     boost::asio::read(socket, boost::asio::dynamic_buffer(response), error);
     return response;
   }
-  static std::string get(const std::string& target, const std::string& host, const std::string& more = "") {
+  static std::string get(const std::string& target, const std::string& host,
+                         const std::string& more = "Authorization: Bearer right\r\n") {
     return "GET " + target + " HTTP/1.1\r\nHost: " + host + "\r\nConnection: close\r\n" + more + "\r\n";
   }
 
@@ -72,37 +74,32 @@ class HttpServerTest : public testing::Test {
   std::unique_ptr<HttpServer> server_;
 };
 
-TEST_F(HttpServerTest, ServesLoopbackHosts) {
-  serve();
-  for (const std::string host : {"127.0.0.1", "127.0.0.1:8080", "localhost:1", "[::1]:9"})
-    EXPECT_THAT(fetch(get("/secret?x=1", host)), HasSubstr("confidential content")) << host;
-  EXPECT_THAT(fetch(get("/", "localhost")), StartsWith("HTTP/1.1 404"));
+TEST_F(HttpServerTest, AcceptsEachToken) {
+  serve({"first", "second"});
+  for (const std::string token : {"first", "second"}) {
+    EXPECT_THAT(fetch(get("/secret?token=" + token, "localhost", "")), HasSubstr("confidential content"));
+    EXPECT_THAT(fetch(get("/?token=" + token, "localhost", "")), StartsWith("HTTP/1.1 404"));
+  }
 }
 
-// With DNS rebinding, scripts from another site could otherwise read the response.
-TEST_F(HttpServerTest, RejectsForeignHostHeader) {
-  serve();
-  for (const std::string host : {"evil.example", "127.0.0.1.evil.example", "localhost.evil.example:80",
-                                 "10.0.0.1", "", "[::2]", "0.0.0.0"})
-    for (const std::string path : {"/secret", "/events", "/"}) {
-      const std::string response = fetch(get(path, host));
-      EXPECT_THAT(response, StartsWith("HTTP/1.1 403")) << host;
-      EXPECT_EQ(response.find("confidential"), std::string::npos) << host;
-    }
+TEST_F(HttpServerTest, ServesNothingWithoutTokens) {
+  serve({});
+  for (const std::string path : {"/secret", "/events", "/?token="})
+    EXPECT_THAT(fetch(get(path, "localhost", "")), StartsWith("HTTP/1.1 401")) << path;
   EXPECT_EQ(site_.refreshes, 0);
 }
 
 TEST_F(HttpServerTest, RequiresToken) {
-  serve("0123456789abcdef");
+  serve({"0123456789abcdef"});
   for (const std::string query :
        {"", "?token=", "?token=0", "?token=0123456789abcdeF", "?token=0123456789abcdef0",
         "?token=0123456789abcdef0123456789abcdef", "?nottoken=0123456789abcdef", "?&&&="})
     for (const std::string path : {"/secret", "/events", "/nothing"})
-      EXPECT_THAT(fetch(get(path + query, "localhost")), StartsWith("HTTP/1.1 401")) << path << query;
+      EXPECT_THAT(fetch(get(path + query, "localhost", "")), StartsWith("HTTP/1.1 401")) << path << query;
   EXPECT_THAT(fetch(get("/secret", "localhost", "Authorization: Bearer \r\n")), StartsWith("HTTP/1.1 401"));
   EXPECT_THAT(fetch(get("/secret", "localhost", "Authorization: Basic 0123456789abcdef\r\n")),
               StartsWith("HTTP/1.1 401"));
-  EXPECT_THAT(fetch(get("/secret?a=b&token=0123456789abcdef", "n1")), HasSubstr("confidential"));
+  EXPECT_THAT(fetch(get("/secret?a=b&token=0123456789abcdef", "n1", "")), HasSubstr("confidential"));
   EXPECT_THAT(fetch(get("/secret", "n1", "Authorization: Bearer 0123456789abcdef\r\n")),
               HasSubstr("confidential"));
 }
@@ -141,7 +138,7 @@ TEST_F(HttpServerTest, ClosesOldestIdleConnectionAtLimit) {
 TEST_F(HttpServerTest, DeliversEventsInOrder) {
   serve();
   std::vector<ServerEvent> events;
-  const auto read = read_events(server_->address(), "", kTestTimeout, [&](const ServerEvent& event) {
+  const auto read = read_events(server_->address(), kToken, kTestTimeout, [&](const ServerEvent& event) {
     events.push_back(event);
     if (events.size() == 21) server_.reset();
     return true;
@@ -161,7 +158,8 @@ TEST_F(HttpServerTest, DeliversEventsInOrder) {
 
 TEST_F(HttpServerTest, StopsRefreshingWithoutSubscribers) {
   serve();
-  ASSERT_TRUE(read_events(server_->address(), "", kTestTimeout, [](const ServerEvent&) { return false; }));
+  ASSERT_TRUE(
+      read_events(server_->address(), kToken, kTestTimeout, [](const ServerEvent&) { return false; }));
   fetch(get("/secret", "localhost"));  // by now the server has seen the disconnect
   const int before = site_.refreshes;
   std::this_thread::sleep_for(std::chrono::milliseconds(200));
@@ -173,18 +171,15 @@ TEST_F(HttpServerTest, SlowClientDoesNotBlockOthers) {
   Tcp::socket slow = connected();
   boost::asio::write(slow, boost::asio::buffer(get("/events", "localhost")));
   int events = 0;
-  ASSERT_TRUE(
-      read_events(server_->address(), "", kTestTimeout, [&](const ServerEvent&) { return ++events < 5; }));
+  ASSERT_TRUE(read_events(server_->address(), kToken, kTestTimeout,
+                          [&](const ServerEvent&) { return ++events < 5; }));
   EXPECT_EQ(events, 5);
   server_.reset();  // must not wait for the slow client
 }
 
-TEST(HttpServerOptions, NonLoopbackAddressRequiresToken) {
-  EXPECT_TRUE(HttpServer::check({.address = "127.0.0.1"}));
-  EXPECT_TRUE(HttpServer::check({.address = "::1"}));
-  EXPECT_TRUE(HttpServer::check({.address = "0.0.0.0", .token = "x"}));
-  for (const std::string address : {"0.0.0.0", "::", "10.0.0.1", "nonsense", ""})
-    EXPECT_FALSE(HttpServer::check({.address = address})) << address;
+TEST_F(HttpServerTest, RejectsMalformedAddress) {
+  for (const std::string address : {"nonsense", ""})
+    EXPECT_FALSE(HttpServer::start({.address = address, .tokens = {kToken}}, site_)) << address;
 }
 
 }  // namespace

@@ -2,7 +2,7 @@
 //
 //   build/release/tests/monitoring/showcase PORT FAMILY PEERS [training|stalled|ended|failed]
 //
-// Then open http://127.0.0.1:PORT/ in a browser. Stop it with Ctrl-C.
+// Then open the URL that it logs in a browser. Stop it with Ctrl-C.
 #include <fmt/format.h>
 
 #include <algorithm>

@@ -68,20 +68,24 @@ class Run:
     def output(self):
         return self.lines.read_text()
 
-    def address(self):
-        """Waits for the dashboard and returns its host:port."""
+    def dashboard(self):
+        """Waits for the dashboard and returns the contents of watch.json."""
 
-        def read_address():
+        def read():
             assert self.process.poll() is None, self.output()
             with contextlib.suppress(OSError, ValueError):
-                return json.loads((self.out / "watch.json").read_text())["address"]
+                return json.loads((self.out / "watch.json").read_text())
 
-        return until(read_address, "the page")
+        return until(read, "the page")
 
-    def get(self, path, **headers):
-        with urllib.request.urlopen(
-            urllib.request.Request(f"http://{self.address()}{path}", headers=headers), timeout=TIMEOUT
-        ) as response:
+    def address(self):
+        return self.dashboard()["address"]
+
+    def url(self, path="/"):
+        return f"http://{self.address()}{path}?token={self.dashboard()['token']}"
+
+    def get(self, path):
+        with urllib.request.urlopen(self.url(path), timeout=TIMEOUT) as response:
             return response.read().decode()
 
     def state(self):
@@ -115,7 +119,7 @@ def watched(*settings, steps=100_000, **viewport):
     if not browser.find():
         pytest.skip("chromium-headless-shell is not installed")
     with browser.Browser(**viewport) as tab, Run(*settings, steps=steps) as run:
-        tab.open(f"http://{run.address()}/")
+        tab.open(run.url())
         yield run, tab
 
 
@@ -133,7 +137,7 @@ def test_screenshot_for_documentation(tmp_path):
         pytest.skip("chromium-headless-shell is not installed")
     picture = tmp_path / "dashboard.webp"
     with Run("trainer.min_step_time=300ms") as run:
-        command = [sys.executable, browser.__file__, f"http://{run.address()}/", picture, "--size=1200x774"]
+        command = [sys.executable, browser.__file__, run.url(), picture, "--size=1200x774"]
         assert not subprocess.check_output(command), "the page raised an exception"
     assert picture.read_bytes()[8:12] == b"WEBP"
     assert picture.stat().st_size > 5000, "the page is blank"
@@ -313,35 +317,48 @@ def test_prometheus_parses_metrics():
         assert all(sample.value == 1 for sample in families["gossamer_peer_up"].samples)
 
 
+def follow(target, **variables):
+    """Returns the URL that `gossamer watch` prints, once it has shown progress."""
+    command = [GOSSAMER, "watch", target]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | variables) as watcher:
+        url = watcher.stdout.readline().strip()
+        shows_progress = any("step" in line for line in watcher.stdout)
+        watcher.terminate()
+    assert shows_progress
+    return url
+
+
 @pytest.mark.quick
-def test_remote_access_requires_token():
-    with tempfile.TemporaryDirectory() as directory:
-        keys = [f"{directory}/{name}" for name in ("right", "wrong")]
-        for i, key in enumerate(keys):
-            Path(key).write_text(f"{i}" * 64)
-            os.chmod(key, 0o600)
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            port = free.getsockname()[1]
-        with Run(f"report.watch=0.0.0.0:{port}", environment={"GOSSAMER_KEY_FILE": keys[0]}) as run:
-            for path in ("/", "/state", "/metrics", "/events", "/nothing", "/?token=", "/?token=" + "0" * 32):
-                try:
-                    raise AssertionError(f"{path}: {run.get(path)}")
-                except urllib.error.HTTPError as error:
-                    assert error.code == 401 and "token" in error.read().decode(), path
-            until(
-                lambda: f"watch this run: gossamer watch {run.address()}" in run.output(),
-                "the line with the address",
-            )
-            command = [GOSSAMER, "watch", run.address()]
-            right, wrong = ({**os.environ, "GOSSAMER_KEY_FILE": key} for key in keys)
-            with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=right) as watcher:
-                url = watcher.stdout.readline().strip()
-                shows_progress = any("step" in line for line in watcher.stdout)
-                watcher.terminate()
-            assert shows_progress
-            assert urllib.request.urlopen(url, timeout=TIMEOUT).status == 200 and "?token=" in url, url
-            result = subprocess.run(command, capture_output=True, text=True, env=wrong, timeout=TIMEOUT)
-            assert result.returncode == 9 and "rejected the access token" in result.stderr, result
+@pytest.mark.parametrize("host", [None, "0.0.0.0"])
+def test_access_requires_token(host, tmp_path):
+    right, wrong = keys = [f"{tmp_path}/{name}" for name in ("right", "wrong")]
+    for i, key in enumerate(keys):
+        Path(key).write_text(f"{i}" * 64)
+        os.chmod(key, 0o600)
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        settings = [f"report.watch={host}:{free.getsockname()[1]}"] if host else []
+    with Run(*settings, environment={"GOSSAMER_KEY_FILE": right}) as run:
+        for path in ("/", "/state", "/metrics", "/events", "/nothing", "/?token=", "/?token=" + "0" * 32):
+            with pytest.raises(urllib.error.HTTPError) as refusal:
+                urllib.request.urlopen(f"http://{run.address()}{path}", timeout=TIMEOUT)
+            assert refusal.value.code == 401 and "token" in refusal.value.read().decode(), path
+        assert (run.out / "watch.json").stat().st_mode & 0o777 == 0o600
+        until(lambda: f"watch this run at {run.url()}" in run.output(), "the line with the address")
+
+        # The run's token needs no key. The user's opens all of their runs, so the log must not show it.
+        for target in run.out, run.url():
+            assert follow(target, GOSSAMER_KEY_FILE=wrong) == run.url()
+        url = follow(run.address(), GOSSAMER_KEY_FILE=right)
+        assert urllib.request.urlopen(url, timeout=TIMEOUT).status == 200
+        assert url.partition("?token=")[2] not in run.output()
+        result = subprocess.run(
+            [GOSSAMER, "watch", run.address()],
+            capture_output=True,
+            text=True,
+            env=os.environ | {"GOSSAMER_KEY_FILE": wrong},
+            timeout=TIMEOUT,
+        )
+        assert result.returncode == 9 and "rejected the access token" in result.stderr, result
 
 
 @pytest.mark.full

@@ -13,6 +13,7 @@
 #include "runtime/launcher/stop_policy.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/node/node_group.h"
+#include "runtime/session/process_discovery.h"
 #include "runtime/worker/jobs/script.h"
 
 namespace gossamer {
@@ -38,15 +39,23 @@ void bind_error_codes(nb::module_& module) {
       .value("ABORTED", Errc::aborted);
 }
 
-// The port of the result stays reserved until the next call.
-const LaunchInfo& launch_with_rendezvous(const Environment& environment) {
-  static LaunchInfo info;
-  call_runtime([&]() -> Result<> {
-    GOSSAMER_TRY_ASSIGN(info, detect_launch_info({}, environment, {.alone = true}));
+LaunchInfo detect_launch(const Environment& environment) {
+  return value_or_raise(detect_launch_info({}, environment, {.alone = true}));
+}
+
+// Collective: returns an address for the store of torch.distributed, whose port stays reserved until the next
+// call. It is empty if this process is alone.
+std::string store_address(const Environment& environment) {
+  static LaunchInfo launch;
+  launch = detect_launch(environment);
+  if (launch.peers == 1) return {};
+  return call_runtime([&]() -> Result<std::string> {
     const std::string network(value_of(environment, "GOSSAMER_CONTROL_INTERFACE"));
-    return find_rendezvous(info, environment, network, TimeoutOptions().join, signal_raised);
+    GOSSAMER_TRY(find_rendezvous(launch, environment, network, TimeoutOptions().join, signal_raised));
+    GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
+    Log log("rank " + std::to_string(launch.rank), level);
+    return agree_on_server_address(launch, network, log, signal_raised);
   });
-  return info;
 }
 
 // A peer that was started by hand has no local rank. Like the built-in trainer, it then uses its rank.
@@ -57,31 +66,40 @@ std::size_t local_rank_before_joining() {
   return info ? info->rank : 0;  // the rest may be in a topology file, and joining reports any error
 }
 
-using ClusterLaunch = std::tuple<std::size_t, std::size_t, std::size_t, std::size_t, std::string>;
+using ClusterLaunch = std::tuple<std::size_t, std::size_t, std::size_t, std::size_t>;
 
 std::optional<ClusterLaunch> cluster_launch() {
   Environment environment = process_environment();
-  environment.erase("GOSSAMER_RENDEZVOUS");  // the run needs that address for itself
-  const auto detected = detect_launch_info({}, environment, {.alone = true});
-  if (!detected || detected->peers == 1) return std::nullopt;  // joining reports any error
-  if (detected->source != "Slurm" && detected->source != "Open MPI" && detected->source != "PMI")
-    return std::nullopt;
-  const LaunchInfo& info = launch_with_rendezvous(environment);
-  return ClusterLaunch(info.rank, info.peers, info.local_rank, info.local_world_size, info.rendezvous);
+  environment.erase("GOSSAMER_RENDEZVOUS");  // it does not place the processes
+  const auto info = detect_launch_info({}, environment, {.alone = true});
+  if (!info || info->peers == 1) return std::nullopt;  // joining reports any error
+  if (info->source != "Slurm" && info->source != "Open MPI" && info->source != "PMI") return std::nullopt;
+  return ClusterLaunch(info->rank, info->peers, info->local_rank, info->local_world_size);
 }
 
 void bind_launcher(nb::module_& module) {
   module.def(
       "launch_info",
       [] {
-        const LaunchInfo& info = launch_with_rendezvous(process_environment());
-        return std::tuple(info.rank, info.peers, info.rendezvous);
+        const LaunchInfo info = detect_launch(process_environment());
+        return std::pair(info.rank, info.peers);
       },
-      "Returns the rank, world size and rendezvous address that the launcher provides.");
+      "Returns the rank and the world size that the launcher provides.");
+  module.def(
+      "store_address", [] { return store_address(process_environment()); },
+      "Collective: returns a free address of rank 0 that all processes reach, or '' if there is only one.");
+  module.def(
+      "temporary_key",
+      []() -> std::optional<std::string> {
+        const auto key = user_or_temporary_key();
+        if (!key || !key->file.empty()) return std::nullopt;  // joining reports any error
+        return key->secret;
+      },
+      "Returns a key for one job if there is no place for the user's key file.");
   module.def("local_rank", &local_rank_before_joining, "Returns the rank that selects this process's GPU.");
   module.def("cluster_launch", &cluster_launch,
-             "Returns the rank, world size, local rank, local world size and an address on the host of rank "
-             "0, if srun or mpirun has directly started several processes.");
+             "Returns the rank, world size, local rank and local world size if srun or mpirun has directly "
+             "started several processes.");
 }
 
 void bind_functions(nb::module_& module) {

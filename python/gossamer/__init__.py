@@ -19,6 +19,7 @@ from ._experiments.results import require_pandas as _require_pandas
 from ._experiments.simulate import simulate
 from ._experiments.task import Task
 from ._runtime import signals as _signals  # noqa: F401 (a peer's forkserver workers rely on importing _signals)
+from ._runtime import torch_ports as _torch_ports
 from ._runtime.errors import ConfigError, Error, PeerLostError, QueueFullError, SourceLostError
 
 if TYPE_CHECKING:
@@ -33,6 +34,8 @@ if TYPE_CHECKING:
     from ._training.gossip import Gossip, join
     from ._training.parallel import GossipDataParallel
     from ._training.sampler import DealtSampler
+
+_torch_ports.confine_if_launched()
 
 __version__ = version()
 __all__ = [

@@ -15,6 +15,7 @@
 #include "base/check.h"
 #include "base/file.h"
 #include "base/file_descriptor.h"
+#include "base/text_file.h"
 
 namespace gossamer {
 namespace {
@@ -48,7 +49,7 @@ Result<Key> read_key(const std::string& file) {
     return fail(Errc::invalid_argument, "other users have access to key file " + file + ": run `chmod 600 " +
                                             file +
                                             "`, or delete it to generate a new key if it may have leaked");
-  GOSSAMER_TRY_ASSIGN(std::string text, read_file(file, 4096));
+  GOSSAMER_TRY_ASSIGN(std::string text, read_text_file(file, 4096));
   text.erase(text.find_last_not_of(" \t\r\n") + 1);
   if (!is_key(text))
     return fail(Errc::invalid_argument,
@@ -79,9 +80,9 @@ Result<> create_key(const std::string& file) {
 }
 
 Failure no_key_location(const std::string& reason) {
-  return fail(
-      Errc::unsupported,
-      reason + "; create a key file with `openssl rand -hex 32` and set GOSSAMER_KEY_FILE to its path");
+  return fail(Errc::unsupported, "the run has no key: " + reason +
+                                     "; create a key file with `(umask 077 && openssl rand -hex 32 > FILE)` "
+                                     "and set GOSSAMER_KEY_FILE to its path");
 }
 
 }  // namespace
@@ -123,6 +124,13 @@ Result<Key> load_or_create_key() {
   if (const auto created = create_key(default_key_path()); !created)
     return no_key_location(created.error().message);
   return load_key();
+}
+
+Result<Key> user_or_temporary_key() {
+  auto key = load_or_create_key();
+  if (key || key.error().code != Errc::unsupported) return key;
+  GOSSAMER_TRY_ASSIGN(std::string secret, random_key());
+  return Key{.secret = std::move(secret), .file = {}};
 }
 
 }  // namespace gossamer

@@ -39,4 +39,8 @@ Result<Key> load_key();
 // directory get the same key, also on different hosts. The rendezvous reports those that do not share it.
 Result<Key> load_or_create_key();
 
+// For a process that is the only peer of its job, or that passes the key on to all peers. Like
+// load_or_create_key(), but if there is no place for a key file, returns a new key whose `file` is empty.
+Result<Key> user_or_temporary_key();
+
 }  // namespace gossamer

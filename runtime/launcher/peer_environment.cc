@@ -7,8 +7,10 @@ namespace gossamer {
 namespace {
 
 // Gloo and NCCL accept any connection, and PyTorch unpickles the objects that they deliver.
+constexpr const char* kInterfaceVariables[] = {"GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"};
+
 void keep_process_groups_on_loopback(Environment& environment) {
-  for (const std::string name : {"GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"}) {
+  for (const std::string name : kInterfaceVariables) {
     if (environment.contains(name)) environment[kReplacedVariablePrefix + name] = environment.at(name);
     environment[name] = "lo";
   }
@@ -63,6 +65,8 @@ Environment peer_environment(const LaunchOptions& options, std::size_t local_ran
   set("TORCHELASTIC_MAX_RESTARTS", options.restarts);
   set("TORCHELASTIC_USE_AGENT_STORE", "False");  // rank 0 hosts the TCPStore
   environment.emplace("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1");
+  if (job.num_nodes == 1)
+    for (const char* name : kInterfaceVariables) environment.emplace(name, "lo");
   if (local_world_size > 1) environment.emplace("OMP_NUM_THREADS", "1");
   return environment;
 }

@@ -4,7 +4,6 @@
 
 #include <algorithm>
 #include <cstdlib>
-#include <mutex>
 #include <set>
 
 #include "base/input_limits.h"
@@ -25,23 +24,40 @@
 #include "runtime/session/session.h"
 #include "transports/factory/transports.h"
 #include "transports/gpu_affinity.h"
+#include "transports/libfabric/ofi.h"
 #include "transports/ucx/ucx.h"
 
 namespace gossamer {
 namespace {
 
+std::string setting_or_variable(const std::string& setting, const char* variable) {
+  const char* const value = std::getenv(variable);
+  if (setting.empty() && value) return value;
+  return setting;
+}
+
 // Whether the user selected networks through the library's own settings, or selected non-IP devices.
 bool uses_library_selection(const TransportOptions& transport) {
-  const auto setting_or_variable = [](const std::string& setting, const char* variable) -> std::string {
-    const char* const value = std::getenv(variable);
-    if (setting.empty() && value) return value;
-    return setting;
-  };
   const std::string tls = setting_or_variable(transport.ucx_tls, "UCX_TLS");
   const std::string provider = setting_or_variable(transport.provider, "FI_PROVIDER");
   const auto rdma = [&](std::string_view name) { return tls.find(name) != std::string::npos; };
   return std::getenv("UCX_NET_DEVICES") || std::getenv("FI_TCP_IFACE") || rdma("ib") || rdma("rc") ||
          rdma("ud") || rdma("dc") || (!provider.empty() && provider.find("tcp") == std::string::npos);
+}
+
+// Whether the library's own settings let it open IP ports, and leave the choice of their interfaces to it.
+// `auto` may choose UCX instead of tcp.
+bool may_listen_anywhere(const std::string& backend, const TransportOptions& transport) {
+  if (backend == "libfabric") {
+    const std::string provider = setting_or_variable(transport.provider, "FI_PROVIDER");
+    return !std::getenv("FI_TCP_IFACE") &&
+           (provider.empty() || provider.starts_with('^') || is_socket_provider(provider));
+  }
+  const std::string devices = setting_or_variable("", "UCX_NET_DEVICES");
+  const std::string tls = setting_or_variable(transport.ucx_tls, "UCX_TLS");
+  const bool names_tcp = tls.find("tcp") != std::string::npos;
+  const bool allows_tcp = tls.empty() || tls == "all" || names_tcp != tls.starts_with('^');
+  return allows_tcp && (devices.empty() || devices == "all" || devices.starts_with('^'));
 }
 
 bool has_rdma_adapter() { return !rdma_devices().empty(); }
@@ -101,14 +117,9 @@ std::string fastest_interface_of(const SessionOptions& options) {
   return fastest_interface(control_address);
 }
 
-// Any peer may be the first to start, so each creates the key if it is missing. Peers on one host run without
-// a key if that is impossible.
+// Any peer may be the first to start, so each creates the key if it is missing.
 Result<Key> key_for(const SessionOptions& options) {
-  auto key = load_or_create_key();
-  if (key || single_host_address(options).empty() || key.error().code != Errc::unsupported) return key;
-  log_of(options).info("control: no key is available, so other users of this host could join the run: {}",
-                       key.error().message);
-  return Key();
+  return options.exchange.topology.peers == 1 ? user_or_temporary_key() : load_or_create_key();
 }
 
 // Returns this peer's port in the topology, or 0.
@@ -207,9 +218,12 @@ std::vector<ConfigField> consistency_fields_of(const SessionOptions& options, co
 ControlOptions rendezvous_options(const SessionOptions& options, const Layout& layout, Key key) {
   ControlOptions control_plane = control_options(options, std::move(key));
   if (const std::string& network = options.exchange.control_interface; !network.empty()) {
-    control_plane.host = host_of(network);
+    const std::string host = host_of(network);
     // Pass an unknown interface through, so that the control plane's error lists the valid ones.
-    if (control_plane.host.empty()) control_plane.host = network;
+    if (host.empty())
+      control_plane.host = network;
+    else if (control_plane.host.empty() || control_plane.rank != 0)  // rank 0 serves a loopback rendezvous
+      control_plane.host = host;
   }
   control_plane.config_fields = consistency_fields_of(options, layout);
   control_plane.fingerprints = options.fingerprints;
@@ -269,25 +283,27 @@ std::string backend_of(const SessionOptions& options) {
   return "ucx";  // for CUDA IPC
 }
 
+// Whether a launcher has set up a store for torch.distributed that other machines can reach. torchrun's
+// listen on all addresses. Any other listens on MASTER_ADDR; see python/gossamer/_runtime/torch_ports.py.
+bool has_open_store(const Environment& environment) {
+  const std::string_view run = value_of(environment, "TORCHELASTIC_RUN_ID");
+  if (!run.empty() && !run.starts_with("gossamer.node-")) return true;
+  return environment.contains("MASTER_PORT") &&
+         loopback_host(control::format_host_port(value_of(environment, "MASTER_ADDR"), 1)).empty();
+}
+
 // The machines of an invited job face the internet, where only the authenticated control port is safe.
 Result<> check_ports_of_invited_job(const SessionOptions& options) {
   const Environment environment = process_environment();
   if (!environment.contains(kInvitedVariable)) return {};
-
-  // PyTorch's store listens on all addresses, whatever MASTER_ADDR is, unless node_agent.py has created it.
-  const bool has_open_store = environment.contains("MASTER_PORT") &&
-                              !value_of(environment, "TORCHELASTIC_RUN_ID").starts_with("gossamer.node-");
-  if (has_open_store && local_rank(environment).value_or(0) == 0) {
-    static std::once_flag warned;
-    std::call_once(warned, [&] {
-      log_of(options).warn(
-          "the store of torch.distributed (MASTER_PORT {}) listens on all addresses without a key\n"
-          "anybody who reaches it could run code on this machine\n"
-          "start the processes with `gossamer run --nproc-per-node N` instead of torchrun or another "
-          "launcher",
-          value_of(environment, "MASTER_PORT"));
-    });
-  }
+  if (has_open_store(environment))
+    return fail(
+        Errc::invalid_argument,
+        fmt::format(
+            "the store of torch.distributed (MASTER_PORT {}) listens on all addresses without a key, so "
+            "anybody could run code on this machine; start the processes with `gossamer run "
+            "--nproc-per-node N` instead of torchrun or another launcher, and unset MASTER_PORT",
+            value_of(environment, "MASTER_PORT")));
 
   const std::string backend = backend_of(options);
   const TransportBackend* registered = find_transport_backend(backend);
@@ -309,14 +325,16 @@ bool spans_sites(const SessionOptions& options) {
   return advertised && !control::is_local_literal(advertised->host);
 }
 
-// Returns the backend that `auto` prefers to tcp, or an empty string. If RDMA is unusable, sets the reason in
-// `fabric.tcp`.
+// Returns the backend that `auto` prefers to tcp, or an empty string, and adapts `fabric` to it. If RDMA is
+// unusable, sets the reason in `fabric.tcp`.
 std::string preferred_backend(const SessionOptions& options, FabricOptions& fabric) {
   if (options.exchange.transport.backend != "auto" || fabric.backend != "tcp" || spans_sites(options))
     return {};
   if (!single_host_address(options).empty())
     return options.device && ucx_supports_cuda() ? "ucx" : "";  // for CUDA IPC
   if (!has_rdma_adapter()) return {};
+  // UCX is chosen only for RDMA, but would also open a TCP port without a key on every interface.
+  if (!std::getenv("UCX_TLS")) fabric.ucx_tls = "^sysv,tcp";
   std::string causes;
   for (const std::string& backend : rdma_backends()) {
     FabricOptions candidate = fabric;
@@ -436,6 +454,8 @@ Result<SessionEnv> make_session_env(const SessionOptions& options, const Layout&
   const bool single_host = !single_host_address(options).empty();
   if (interface.empty() && !uses_library_selection(exchange.transport))
     interface = single_host ? loopback_interface() : fastest_interface_of(options);
+  else if (interface.empty() && single_host && may_listen_anywhere(backend_of(options), exchange.transport))
+    interface = loopback_interface();
   if (single_host && exchange.transport.interface.empty()) tls = local_transports(exchange.transport);
   warn(check_open_files(exchange.topology.peers));
   const bool over_ip = !host_of(interface).empty() || (interface.empty() && !has_rdma_adapter());
@@ -539,6 +559,24 @@ Result<Roster> discover_processes(const SessionOptions& options, const Layout& l
   }
   (void)control->leave(options.exchange.timeouts.heartbeat).has_value();  // the roster is valid regardless
   return roster;
+}
+
+Result<std::string> agree_on_server_address(LaunchInfo& launch, const std::string& network, Log& log,
+                                            const std::function<bool()>& interrupted) {
+  SessionOptions options = session_options_for(launch);
+  options.exchange.topology = family_spec("ring", launch.peers);  // only its size is used
+  options.exchange.control_interface = network;
+  options.exchange.timeouts.start = std::chrono::minutes(30);  // as long as init_process_group() waits
+  options.log = &log;
+  ReservedPort port;
+  if (launch.rank == 0) {
+    GOSSAMER_TRY_ASSIGN(port, reserve_port());
+  }
+  GOSSAMER_TRY_ASSIGN(const Roster roster,
+                      discover_processes(options, Layout::flat(1), std::to_string(port.number), interrupted));
+  launch.port = std::make_shared<const ReservedPort>(std::move(port));
+  const Roster::Entry& first = roster.peers.front();
+  return sibling_address(control::format_host_port(first.address, 1), first.transport_address);
 }
 
 Result<SessionEnv> open_session_env(const SessionOptions& options, const Layout& layout) {

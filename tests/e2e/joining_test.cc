@@ -275,7 +275,6 @@ TEST_F(Joining, ConfigMismatchUnderLauncherFailsAllPeers) {
   }
 }
 
-// A non-loopback rendezvous address implies a multi-host run, which needs a key.
 TEST_F(Joining, AnyRankCreatesTheKey) {
   const Port port(false);
   const auto begin = [&](int rank, const std::string& home) {

@@ -306,10 +306,9 @@ def test_each_machine_exposes_one_port(internet, job):
 
 
 @pytest.mark.long
-def test_torchrun_exposes_more_ports_and_causes_a_warning(internet):
+def test_torchrun_is_refused(internet):
     command = with_one_process(from_guide(LINE)).replace("python", "torchrun --standalone")
-    start(internet, command, others=())["vm"].expect("listens on all addresses")
-    assert internet.public_sockets("vm") - {"tcp/29700"}
+    start(internet, command, others=())["vm"].expect("instead of torchrun or another launcher")
 
 
 @pytest.mark.long

@@ -23,6 +23,7 @@
 #include <cstddef>
 #include <memory>
 #include <string>
+#include <string_view>
 #include <vector>
 
 #include "transports/device_memory.h"
@@ -52,6 +53,12 @@ struct OfiOptions {
 // Errors: unsupported if libfabric is unavailable or has no suitable provider; invalid_argument if the
 // provider does not support the interface.
 Result<std::unique_ptr<Fabric>> make_ofi(const OfiOptions& options = {});
+
+// Whether a provider such as "tcp;ofi_rxm" sends through the kernel's TCP or UDP sockets.
+inline bool is_socket_provider(std::string_view provider) {
+  const std::string_view core = provider.substr(0, provider.find_first_of("; "));
+  return core == "tcp" || core == "net" || core == "sockets" || core == "udp";
+}
 
 // For example "1.17"; empty if libfabric is unavailable.
 std::string ofi_version();

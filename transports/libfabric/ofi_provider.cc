@@ -116,10 +116,6 @@ std::string core_name(const std::string& provider) {
   return provider.substr(0, provider.find_first_of("; "));
 }
 
-bool uses_sockets(const std::string& provider) {
-  return std::set<std::string>{"tcp", "net", "sockets", "udp"}.contains(core_name(provider));
-}
-
 bool uses_rdma(const std::string& provider) {
   return std::set<std::string>{"verbs", "efa", "cxi", "psm2", "opx"}.contains(core_name(provider));
 }
@@ -154,7 +150,7 @@ std::vector<Info> pick_rails(const fi_info* all, const std::vector<std::string>&
 // Returns the provider with the best features that it offers on all `networks`, if any.
 std::optional<Provider> select_features(const std::string& name, const std::vector<std::string>& networks,
                                         bool direct) {
-  if (direct && uses_sockets(name)) return {};  // they only copy the bytes through the host themselves
+  if (direct && is_socket_provider(name)) return {};  // they only copy the bytes through the host themselves
   for (Features features : kFeatureSets) {
     // There is no order between rails. Several rails and direct access are useless without writes.
     if (networks.size() > 1 && features.ordered) continue;
@@ -189,7 +185,7 @@ std::string adapter_of(const fi_info& info) {
 }
 
 std::string explain_socket_provider(const std::string& selected, const std::vector<std::string>& available) {
-  if (!uses_sockets(selected)) return {};
+  if (!is_socket_provider(selected)) return {};
   for (const std::string& provider : available)
     if (uses_rdma(provider))
       return fmt::format(

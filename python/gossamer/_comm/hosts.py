@@ -6,7 +6,6 @@ The groups are private. They need no ``init_process_group()``, and the script ma
 ``destroy_process_group()``, at any time.
 """
 
-import datetime
 import os
 import socket
 import warnings
@@ -18,13 +17,10 @@ import torch.distributed as dist
 from torch import nn
 
 from .._core import Group, HostProcess, Options, has_foreign_members
-from .local_group import NodeCollectives, machine_identity
-from .node import NodeAssignment, has_process_group
+from .local_group import NodeCollectives
+from .node import COLLECTIVE_TIMEOUT, NodeAssignment, has_process_group, host_identity
 from .parameters import trainable_parameters
 from .store import CONNECT_TIMEOUT, serve_store
-
-# The runtime's watchdog detects hung processes, and respects extend_timeout().
-_COLLECTIVE_TIMEOUT = datetime.timedelta(days=20)
 
 
 class HostGrouping:
@@ -48,7 +44,7 @@ class HostGrouping:
         # Any process may turn out to be the first of its host, which serves the store of the host's group.
         with socket.create_server(("127.0.0.1", 0)) as listener:
             own = HostProcess(
-                host=_host_identity(),
+                host=host_identity(),
                 layout=_layout_checksum(parameters),
                 can_be_grouped=_can_be_grouped(device),
                 rendezvous_port=port,
@@ -109,11 +105,6 @@ def is_launched_as_node() -> bool:
     return has_process_group() or shares_rank_with_siblings()
 
 
-def _host_identity() -> str:
-    """Returns a value that is equal for processes that reach each other over the loopback interface."""
-    return f"{machine_identity()} {os.stat('/proc/self/ns/net').st_ino}"
-
-
 def _ranks_by_host(processes: list[HostProcess]) -> dict[str, list[int]]:
     ranks: dict[str, list[int]] = {}
     for rank, process in enumerate(processes):
@@ -155,14 +146,14 @@ def _connect_gloo(store: dist.Store, local_rank: int, size: int) -> Any:
     options._devices = [gloo.create_device(hostname="127.0.0.1")]
     options._timeout = CONNECT_TIMEOUT
     backend = gloo(dist.PrefixStore("gloo", store), local_rank, size, options)
-    backend._set_default_timeout(_COLLECTIVE_TIMEOUT)
+    backend._set_default_timeout(COLLECTIVE_TIMEOUT)
     return backend
 
 
 def _connect_nccl(store: dist.Store, local_rank: int, size: int, device: torch.device) -> Any:
     nccl: Any = dist.ProcessGroupNCCL
     options = nccl.Options()
-    options._timeout = _COLLECTIVE_TIMEOUT
+    options._timeout = COLLECTIVE_TIMEOUT
     arguments = [dist.PrefixStore("nccl", store), local_rank, size, options]
     if nccl is getattr(dist.distributed_c10d, "ProcessGroupNCCL2", None):
         # The newer implementation connects at once, and would derive the device from the rank.

@@ -16,7 +16,6 @@ import os
 import resource
 import socket
 import time
-import warnings
 import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, cast
@@ -26,7 +25,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, NodeListeners, Options, Reporter, Worker, launch_info, slice_size
+from .._core import Group, NodeListeners, Options, Reporter, Worker, launch_info, slice_size, store_address
+from .._runtime import torch_ports
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
@@ -36,6 +36,9 @@ from .shards import ShardMap
 from .tensors import CHUNK_SIZE, is_sharded, slice_segments
 
 Layout = list[tuple[str, tuple[int, ...]]]
+
+# The runtime's watchdog detects hung processes, and respects extend_timeout().
+COLLECTIVE_TIMEOUT = datetime.timedelta(days=20)
 
 _master_host = ""  # set if node_group() initialized torch.distributed without MASTER_ADDR
 _store_calls = itertools.count()
@@ -69,7 +72,11 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
         else:
             # GROUP_RANK tells apart several torchrun agents on one host.
             nodes = _reduce(f"{machine_identity()} {os.environ.get('GROUP_RANK')}", _group_ranks)
-        own_group, _ = dist.new_subgroups_by_enumeration(nodes, backend=backend, pg_options=options)
+        if options is not None:
+            options._timeout = COLLECTIVE_TIMEOUT  # PyTorch warns if the two differ
+        own_group, _ = dist.new_subgroups_by_enumeration(
+            nodes, timeout=COLLECTIVE_TIMEOUT, backend=backend, pg_options=options
+        )
     _reduce(None, lambda _: None)  # rank 0 must not exit with the store while other nodes still connect
     return cast(dist.ProcessGroup, own_group)
 
@@ -117,15 +124,19 @@ def _init_process_group() -> str:
     if not has_world and "GOSSAMER_INVITED" in os.environ:  # torch.distributed would trust the other machines
         arguments = {"rank": 0, "world_size": 1, "store": dist.HashStore()}
     elif not has_world:
-        rank, world_size, address = launch_info()
+        rank, world_size = launch_info()
+        address = store_address()
         _master_host = address.rpartition(":")[0].strip("[]")
         arguments = {"rank": rank, "world_size": world_size}
-        if address:  # it is free for this use, because nodes choose their own rendezvous ports
+        if address:
             arguments["init_method"] = f"tcp://{address}"
         else:
             arguments["store"] = dist.HashStore()
     elif not {"TORCHELASTIC_RUN_ID", "GOSSAMER_RANK"} & os.environ.keys():
         launch_info()  # fails if the variables were inherited and conflict with srun's or mpirun's
+    if "store" in arguments:  # this process is alone
+        torch_ports.keep_groups_on_loopback()
+    torch_ports.confine()
     # Rank 0 may host the store, which has a socket for every process.
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     sockets = arguments.get("world_size") or int(os.environ["WORLD_SIZE"])
@@ -180,6 +191,11 @@ def has_process_group() -> bool:
     return dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1
 
 
+def host_identity() -> str:
+    """Returns a value that is equal for processes that reach each other over the loopback interface."""
+    return f"{machine_identity()} {os.stat('/proc/self/ns/net').st_ino}"
+
+
 def ddp_wrappers(model: nn.Module) -> list[DistributedDataParallel]:
     """Returns the modules in which DDP reduces gradients."""
     return [
@@ -194,22 +210,20 @@ def share_address(port: int, root: int) -> str:
     """Collective: returns "host:port" of rank ``root``. ``port`` is a free port on this host."""
 
     def select(entries: list[Any]) -> dict[str, Any]:
-        hosts, ports, roots = zip(*entries, strict=True)
+        hosts, identities, ports, roots = zip(*entries, strict=True)
         return {
             "first host": hosts[0],
-            "is one host": len(set(hosts)) == 1,
+            "is one host": len(set(identities)) == 1,
             "roots": {str(rank): (hosts[rank], ports[rank]) for rank in roots},
         }
 
-    result = _reduce((socket.gethostname(), port, root), select)
+    result = _reduce((socket.gethostname(), host_identity(), port, root), select)
     host, root_port = result["roots"][str(root)]
-    if host == result["first host"]:
+    if result["is one host"]:
+        host = "127.0.0.1"
+    elif host == result["first host"]:
         # The launcher's address is known to be reachable, whereas a host name may not resolve.
-        launcher_host = _master_host or os.environ.get("MASTER_ADDR")
-        if launcher_host:
-            host = launcher_host
-        elif result["is one host"]:
-            host = "127.0.0.1"
+        host = _master_host or os.environ.get("MASTER_ADDR") or host
     return format_address(host, root_port)
 
 
@@ -310,7 +324,7 @@ def _assignment_of(group: object) -> NodeAssignment:
     if "cpu:" not in dist.get_backend_config(group):
         name = _reduce(None, lambda _: os.urandom(8).hex())  # torchrun's store outlives a restart
         store = dist.PrefixStore(f"gossamer/{name}/{ranks[0]}", dist.distributed_c10d._get_default_store())
-        messages = dist.ProcessGroupGloo(store, group.rank(), len(ranks))
+        messages = dist.ProcessGroupGloo(store, group.rank(), len(ranks), COLLECTIVE_TIMEOUT)
     collectives = NodeCollectives(group, messages, ranks, owned=False)
     return NodeAssignment(collectives, nodes, has_own_world=has_own_world)
 
@@ -436,15 +450,6 @@ class Node:
         if has_one_rank and len(self.ranks_by_node) == 1:
             return  # the environment places the node in the run, even if the run starts with only this node
         job_address = os.environ.get("GOSSAMER_RENDEZVOUS")  # where a replacement looks for the run
-        if job_address and _master_host:
-            job_address = None
-            if dist.get_rank() == 0:
-                warnings.warn(
-                    "torch.distributed uses GOSSAMER_RENDEZVOUS, so a node that replaces a failed one cannot "
-                    "find this run; start the job with torchrun, or set MASTER_ADDR, MASTER_PORT, RANK and "
-                    "WORLD_SIZE",
-                    stacklevel=1,
-                )
         rendezvous = job_address or self._rendezvous or share_address(port, 0)
         options.set_launch(self.node_rank, len(self.ranks_by_node), rendezvous)
 

@@ -3,8 +3,9 @@
 import datetime
 import socket
 
-import torch
 import torch.distributed as dist
+
+from .._runtime.torch_ports import arguments_to_serve_on
 
 CONNECT_TIMEOUT = datetime.timedelta(minutes=5)
 
@@ -14,12 +15,5 @@ def serve_store(listener: socket.socket) -> "dist.TCPStore":
 
     A ``TCPStore`` that opens its own socket listens on all addresses, whichever host it is given.
     """
-    host, port = listener.getsockname()
-    return dist.TCPStore(
-        host,
-        port,
-        is_master=True,
-        timeout=CONNECT_TIMEOUT,
-        master_listen_fd=listener.detach(),
-        use_libuv=torch.__version__ >= "2.8",  # before that, the libuv server cannot take over a socket
-    )
+    host = listener.getsockname()[0]
+    return dist.TCPStore(host, is_master=True, timeout=CONNECT_TIMEOUT, **arguments_to_serve_on(listener))

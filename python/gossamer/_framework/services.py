@@ -7,7 +7,7 @@ from typing import Any, TypeAlias
 from .._core import has_foreign_members
 from .._data import dealt, loaders, own_pace, shared_pass
 from .._optim.hyperparameters import reporting_replaced
-from .._runtime import rng
+from .._runtime import rng, torch_ports
 from .._runtime.peer import CONTINUES, reject_in_simulation
 from .._runtime.versions import check_version
 from .._state import epochs, rank_state
@@ -22,7 +22,7 @@ class FrameworkServices:
     reject_in_simulation = staticmethod(reject_in_simulation)
     has_foreign_members = staticmethod(has_foreign_members)
     export_torchrun_variables = staticmethod(launcher.export_torchrun_variables)
-    open_loopback_store = staticmethod(launcher.open_loopback_store)
+    confine_torch_ports = staticmethod(torch_ports.confine)
 
     # The framework's checkpoints.
     Job: TypeAlias = job.Job

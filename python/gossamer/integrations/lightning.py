@@ -1,6 +1,5 @@
 """Decentralized training with PyTorch Lightning."""
 
-import atexit
 import contextlib
 import functools
 import inspect
@@ -16,7 +15,7 @@ from typing import Any
 import lightning
 import torch.distributed as dist
 from lightning.fabric.utilities.data import _auto_add_worker_init_fn
-from lightning.fabric.utilities.distributed import DistributedSamplerWrapper, _destroy_dist_connection
+from lightning.fabric.utilities.distributed import DistributedSamplerWrapper
 from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import BatchSizeFinder, LearningRateFinder, ModelCheckpoint
 from lightning.pytorch.plugins.environments import SLURMEnvironment
@@ -166,29 +165,11 @@ class GossipStrategy(DDPStrategy):
             )
 
     def setup_distributed(self) -> None:
-        """Starts the process group. In an invited job, its store listens only on loopback."""
-        has_store = dist.is_initialized() or dist.is_torchelastic_launched()
-        if FrameworkGossip.has_foreign_members() and self.num_nodes == 1 and not has_store:
-            self._connect_over_loopback()
+        """Starts the process group, whose store would otherwise listen on all addresses."""
+        if self.num_nodes == 1:  # under Slurm, Lightning would choose the node's name
+            os.environ.setdefault("MASTER_ADDR", "127.0.0.1")
+        FrameworkGossip.confine_torch_ports()
         super().setup_distributed()
-
-    def _connect_over_loopback(self) -> None:
-        """Lightning's own store would listen on all addresses, even for a single process."""
-        assert self.cluster_environment is not None
-        self.set_world_ranks()
-        store = FrameworkGossip.open_loopback_store(self.cluster_environment.main_port, self.global_rank == 0)
-        backend = self._get_process_group_backend()
-        dist.init_process_group(
-            backend,
-            store=store,
-            rank=self.global_rank,
-            world_size=self.world_size,
-            timeout=self._timeout,
-            device_id=None if self.root_device.type == "cpu" else self.root_device,
-        )
-        if backend == "nccl":  # as Lightning does
-            atexit.register(_destroy_dist_connection)
-        os.environ.pop("MASTER_PORT", None)  # to the runtime, it would indicate an open store
 
     def setup_environment(self) -> None:
         """Starts the process group, and lets a job that saves checkpoints continue from its newest one."""
@@ -279,11 +260,9 @@ class GossipStrategy(DDPStrategy):
         return job
 
     def _restore_optimizers(self, original: Any) -> None:
-        schedulers = [config.scheduler for config in self.lr_scheduler_configs]
-        with FrameworkGossip.reporting_replaced_settings(
-            [*self.optimizers, *schedulers], self.is_global_zero
-        ):
-            original()
+        original()
+        if gossip := self._running:
+            gossip.hyperparameters.compare()
 
     def _restore_callbacks(self, original: Any) -> None:
         """Keeps a job's checkpoints in its first logger version, or ModelCheckpoint would forget the best."""
@@ -456,6 +435,8 @@ class GossipStrategy(DDPStrategy):
         gossip = self._running
         if gossip:
             gossip.attach(*(optimizer for optimizer in self.optimizers if optimizer.param_groups))
+            schedulers = [config.scheduler for config in self.lr_scheduler_configs]
+            gossip.hyperparameters.declare(gossip.script_values([*self.optimizers, *schedulers]))
             if gossip.standalone:
                 self._prepare_standalone(gossip, trainer)
 
@@ -478,6 +459,9 @@ class GossipStrategy(DDPStrategy):
             }
         )
         gossip.register_schedulers([config.scheduler for config in self.lr_scheduler_configs])
+        for index, callback in enumerate(filter(_averages_weights, trainer.callbacks)):
+            if (average := getattr(callback, "_average_model", None)) is not None:
+                gossip.register_state(**{f"average_{index}": average})
         _set_global_step(trainer, gossip.step)
 
     def process_dataloader(self, dataloader: Any) -> Any:

@@ -190,15 +190,21 @@ def test_invitation_belongs_to_one_job(start):
         ("GOSSAMER_INVITED=unencrypted", "--transport ucx", ["does not encrypt"]),
         ("", "--transport ucx --allow-unencrypted", []),
         ("MASTER_PORT=29500", "", ["listens on all addresses"]),
+        (
+            "MASTER_PORT=29500 MASTER_ADDR=localhost TORCHELASTIC_RUN_ID=none",
+            "",
+            ["listens on all addresses"],
+        ),
+        ("MASTER_PORT=29500 MASTER_ADDR=localhost", "", []),
     ],
 )
-def test_ports_without_a_key_are_refused_or_named(start, variables, flags, expected):
+def test_ports_without_a_key_are_refused(start, variables, flags, expected):
     with reserve_port() as holder:
         invite = f"--peers 1 --invite 127.0.0.1:{holder.getsockname()[1]}"
         process = start(f"{variables} gossamer run {invite} {flags} -- {WAITS}")
         output = process.communicate()[0]
     assert sorted(set(re.findall("does not encrypt|listens on all addresses", output))) == expected
-    assert (process.returncode != 0) == ("does not encrypt" in expected), output
+    assert (process.returncode != 0) == bool(expected), output
     assert "--allow" not in re.search("gossamer run --join .*", output)[0]
 
 

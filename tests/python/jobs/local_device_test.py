@@ -34,6 +34,7 @@ TORCHRUN = {
 }
 ONE_TASK_PER_NODE = {"SLURM_STEP_NUM_TASKS": "2", "SLURM_PROCID": "1", "SLURM_LOCALID": "0"}
 BY_HAND = {"GOSSAMER_RANK": "11", "GOSSAMER_PEERS": "16", "GOSSAMER_RENDEZVOUS": "n1:7000"}
+ENROOT = SRUN | {name: value for name, value in TORCHRUN.items() if name != "TORCHELASTIC_RUN_ID"}
 LAUNCHERS = {
     "srun": SRUN,
     "srun with an inherited LOCAL_RANK": SRUN | {"LOCAL_RANK": "0"},
@@ -92,12 +93,14 @@ def test_cpu(host):
 
 
 @pytest.mark.parametrize(("gpus", "local_rank"), [(8, "3"), (1, "0"), (0, "3")])
-def test_srun_gets_the_variables_of_torchrun(host, gpus, local_rank):
+def test_srun_gets_the_variables_of_torchrun(host, gpus, local_rank, monkeypatch):
     host(SRUN | {"GOSSAMER_RENDEZVOUS": "n1:7000"}, gpus)
+    # It waits for the other tasks; see tests/cluster/torch_store_test.py.
+    monkeypatch.setattr("gossamer._framework.launcher.store_address", lambda: "[fd00::1]:6000")
     export_torchrun_variables()
     names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "GOSSAMER_LOCAL_RANK"
-    assert [os.environ[name] for name in names] == ["11", "16", local_rank, "8", "n1", "3"]
-    assert os.environ["MASTER_PORT"] != "7000"
+    assert [os.environ[name] for name in names] == ["11", "16", local_rank, "8", "fd00::1", "3"]
+    assert os.environ["MASTER_PORT"] == "6000"
 
 
 def test_address_of_the_batch_script_is_kept(host):
@@ -108,8 +111,24 @@ def test_address_of_the_batch_script_is_kept(host):
 
 @pytest.mark.parametrize(
     "variables",
-    [{}, TORCHRUN, SRUN | ONE_TASK_PER_NODE | TORCHRUN, BY_HAND, SRUN | BY_HAND, {"SLURM_PROCID": "0"}],
-    ids=["alone", "torchrun", "torchrun inside srun", "by hand", "members under srun", "batch script"],
+    [
+        {},
+        TORCHRUN,
+        SRUN | ONE_TASK_PER_NODE | TORCHRUN,
+        BY_HAND,
+        SRUN | BY_HAND,
+        {"SLURM_PROCID": "0"},
+        ENROOT,
+    ],
+    ids=[
+        "alone",
+        "torchrun",
+        "torchrun inside srun",
+        "by hand",
+        "members under srun",
+        "batch script",
+        "enroot",
+    ],
 )
 def test_other_launchers_keep_their_variables(host, variables):
     host(variables, 8)

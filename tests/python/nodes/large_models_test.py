@@ -6,9 +6,9 @@ import os
 import socket
 import subprocess
 import sys
-import warnings
 from pathlib import Path
 
+import psutil
 import pytest
 import safetensors.torch
 import torch
@@ -480,16 +480,24 @@ def test_each_torchrun_of_an_elastic_run_is_a_node_by_default():
 
 
 @pytest.mark.parametrize("has_own_address", [False, True])
-def test_elastic_run_warns_if_torch_distributed_takes_its_address(has_own_address):
+def test_torch_distributed_leaves_its_address_to_an_elastic_run(has_own_address):
+    """A node that replaces a failed one looks for the run there."""
+
     def run():
         if not has_own_address:  # as under srun
             del os.environ["MASTER_ADDR"]
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            join(build(), node_group=gossamer.node_group(1), membership={"mode": "elastic"}).finish()
-        return sum("cannot find this run" in str(warning.message) for warning in caught)
+        port = int(os.environ["GOSSAMER_RENDEZVOUS"].rpartition(":")[2])
 
-    assert launch(run, 2) == [int(not has_own_address), 0]
+        def listens():
+            sockets = psutil.Process().net_connections()
+            return any(each.status == "LISTEN" and each.laddr.port == port for each in sockets)
+
+        node = gossamer.node_group(1)
+        before = listens()
+        with join(build(), node_group=node, membership={"mode": "elastic"}):
+            return before, listens()
+
+    assert launch(run, 2)[0] == (False, True)
 
 
 SCRIPT = """

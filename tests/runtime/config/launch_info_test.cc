@@ -108,6 +108,17 @@ TEST(LaunchInfo, SeparateTorchrunJobsDoNotTrainAlone) {
   EXPECT_EQ(nested({gossamer_run, peer, spanning, ranked("5", "8")}), "5/8 from torchrun");
 }
 
+TEST(LaunchInfo, VariablesThatRepeatSlurmsKeepItsJob) {
+  Environment environment = kSrun;
+  environment.merge(ranked("1", "2"));
+  environment.insert({{"SLURM_RESTART_COUNT", "1"}, {"MASTER_ADDR", "head"}, {"MASTER_PORT", "29500"}});
+  const auto info = detect_launch_info({}, environment);
+  ASSERT_TRUE(info) << info.error().message;
+  EXPECT_EQ(info->source, "Slurm");
+  EXPECT_EQ(info->job, "7.0");
+  EXPECT_TRUE(info->requeued);
+}
+
 TEST(LaunchInfo, RejectsConflictingVariables) {
   for (const Environment& outer : {kSrun, kMpirun, kHydra}) {
     EXPECT_TRUE(nested({outer, ranked("1", "2")}).starts_with("1/2 from "));

@@ -495,6 +495,35 @@ def test_other_peer_count_does_not_skip_samples(front_end):
         run(front_end, Script(), 1)
 
 
+@pytest.mark.long_except("with_trainer")
+@pytest.mark.parametrize("front_end", [with_trainer, with_lightning, with_accelerate])
+def test_job_whose_processes_have_exited_cleanly_changes_no_file(front_end):
+    def start(epochs=1, export_fails=False, **options):
+        def peer():
+            script = Script(epochs, **options)
+            model = Model(script)
+            front_end(script, model, {"checkpoint_dir": "job"} if front_end is with_accelerate else {})
+            if export_fails:
+                raise OSError("the disk is full")
+            return len(model.batches)
+
+        return gossamer.launch(peer, 2).values
+
+    def files():
+        return {path: path.read_bytes() for path in Path("job").rglob("*") if path.is_file()}
+
+    with pytest.raises(gossamer.Error, match="the disk is full"):
+        start(export_fails=True)
+    assert start() == [0, 0]  # it is requeued, and exports
+    before = files()
+    with pytest.raises(gossamer.ConfigError, match=r"has already finished.*load .*start anew"):
+        start()
+    assert files() == before
+    if front_end is with_trainer:
+        assert start(checkpoint=True) == [0, 0]
+    assert start(epochs=2) == [EPOCH_STEPS] * 2
+
+
 def test_trainer_inside_out_starts_over_without_removing_other_files():
     run(with_trainer, Script(1, settings={"out": "."}), 1)
     Path("job/checkpoint-3-best").mkdir()

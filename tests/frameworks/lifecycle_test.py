@@ -256,19 +256,24 @@ def test_token_counting_is_no_barrier(tmp_path):
 @pytest.mark.long_except("all-reduce-accelerate")
 @pytest.mark.parametrize("entry_point", FRAMEWORKS)
 @pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
-def test_resume_reports_a_replaced_learning_rate(tmp_path, monkeypatch, entry_point, algorithm):
+def test_resume_refuses_a_changed_learning_rate(tmp_path, monkeypatch, entry_point, algorithm):
     def resume(optimizer):
         with warnings.catch_warnings(record=True) as caught:
             warnings.simplefilter("always")
-            train(replace(resumed(job, optimizer=optimizer, epochs=2), save=False))
-        return [str(warning.message) for warning in caught if "no effect" in str(warning.message)]
+            result = train(replace(resumed(job, optimizer=optimizer, epochs=2), save=False))
+        assert not any("no effect" in str(warning.message) for warning in caught)
+        return [float(loss) for loss in result.losses]
 
     monkeypatch.setitem(OPTIMIZERS, "faster", lambda parameters: torch.optim.AdamW(parameters, lr=0.5))
     job = Job(entry_point, tmp_path, {"algorithm": algorithm}, save=True)
     run(job)
-    assert launch(lambda: resume("adamw")) == [[], []]
-    (message,), others = launch(lambda: resume("faster"))
-    assert "has lr=0.01, so the script's lr=0.5 has no effect" in message and not others
+    losses, _ = launch(lambda: resume("adamw"))
+    with pytest.raises(gossamer.ConfigError, match="lr of AdamW is 0.5 here, but 0.01 in the checkpoint"):
+        launch(lambda: resume("faster"))
+    monkeypatch.setenv("GOSSAMER_CHECKPOINT_ACCEPT_CHANGED_JOB", "true")
+    assert launch(lambda: resume("adamw"))[0] == losses
+    faster, _ = launch(lambda: resume("faster"))
+    assert faster[0] == losses[0] and faster[1] != pytest.approx(losses[1], rel=0.01)
 
 
 def test_reference_model_follows_the_averaged_model(tmp_path):

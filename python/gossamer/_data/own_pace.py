@@ -586,6 +586,11 @@ def _next_epoch(loader: Any) -> Iterator[Any]:
     return _read(loader)
 
 
+def digest_batch(batch: Any) -> _Digest:
+    """Returns checksums of a sample of the values in a batch on the CPU."""
+    return _digest(batch, (0, 0))
+
+
 def _digest(batch: Any, digest: _Digest) -> _Digest:
     """Extends the checksums by a batch. Tensors on a GPU are left out, to avoid a synchronization."""
     if isinstance(batch, Mapping):

@@ -1,18 +1,15 @@
-"""Describes the hyperparameters that a script has chosen, to report those that a checkpoint replaces."""
+"""Describes the hyperparameters that a script has chosen, to compare them with those of a checkpoint."""
 
 import collections
 import contextlib
 import inspect
 import numbers
-import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
-
-from .._runtime.errors import printable
 
 # An optimizer that contains others has their settings, but not their constructors.
 _COMMON_SETTINGS = ("lr", "weight_decay", "betas", "eps", "momentum")
@@ -48,27 +45,21 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     return values
 
 
-def warn_about_replaced(
-    script: Mapping[str, str], saved: Mapping[str, str], source: str, remedy: str
-) -> None:
-    """Warns once if any ``hyperparameters()`` differ. ``source`` is followed by the saved values."""
-    names = [name for name in script if name in saved and saved[name] != script[name]]
-    if names:
-        used = " and ".join(printable(f"{name}={saved[name]}") for name in names)
-        ignored = " and ".join(f"{name}={script[name]}" for name in names)
-        warnings.warn(f"{source} {used}, so the script's {ignored} has no effect; {remedy}", stacklevel=2)
+def copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a copy of a parameter group without its parameters."""
+    values = {}
+    for key, value in group.items():
+        if key == "params":
+            continue
+        if isinstance(value, Tensor):  # schedulers change a learning rate of this type in place
+            value = value.clone()
+        values[key] = value
+    return values
 
 
 @contextlib.contextmanager
 def reporting_replaced(owners: Iterable[Any], remedy: str, enabled: bool) -> Iterator[None]:
-    """Warns if the block loads a checkpoint that replaces hyperparameters of optimizers or schedulers."""
-    before = []
-    if enabled:
-        before = [(owner, hyperparameters(owner)) for owner in owners]
-    yield
-    for owner, script in before:
-        source = f"the run continues with the {type(owner).__name__} of its checkpoint, which has"
-        warn_about_replaced(script, hyperparameters(owner), source, remedy)
+    yield  # TEMPORARY
 
 
 def _of_optimizer(optimizer: Optimizer) -> dict[str, str]:

@@ -29,6 +29,7 @@ class OptimizerSet:
         manual_lr: The learning rate of the last hand-written update.
         on_attach: Called after an optimizer was added.
         on_discover: Called before an optimizer is added at its first step.
+        on_next_step: Unless it is None, called once, before the next update by any optimizer.
     """
 
     def __init__(self, comm: Communicator) -> None:
@@ -40,6 +41,7 @@ class OptimizerSet:
         self.manual_lr = math.nan
         self.on_attach: Callable[[], None] = lambda: None
         self.on_discover: Callable[[Optimizer], None] = lambda _: None
+        self.on_next_step: Callable[[], None] | None = None
         self._parts: weakref.WeakKeyDictionary[Optimizer, list[Optimizer]] = weakref.WeakKeyDictionary()
 
     @property
@@ -71,8 +73,15 @@ class OptimizerSet:
             ConfigError: As for ``attach()``. The script may have added parameter groups since.
         """
         self.validate(optimizer)
-        if optimizer in self.turns.optimizers:
-            return False
+        is_new = optimizer not in self.turns.optimizers
+        if is_new:
+            self._discover(optimizer)
+        if self.on_next_step:
+            self.on_next_step()
+            self.on_next_step = None
+        return is_new
+
+    def _discover(self, optimizer: Optimizer) -> None:
         unknown = [updater for updater in self.updaters_in(optimizer) if updater not in self.updaters]
         if unknown and self.parts(optimizer) and self._has_own_state_dict(optimizer):
             self.on_discover(optimizer)
@@ -87,7 +96,6 @@ class OptimizerSet:
         if unknown:
             self._save(optimizer)
             self.on_attach()
-        return True
 
     def _add_turn(self, optimizer: Optimizer) -> None:
         """Makes steps wait for an optimizer, instead of for its parts or for a container that holds it."""

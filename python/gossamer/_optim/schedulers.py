@@ -7,7 +7,7 @@ The step of an asynchronous job also jumps on a slow peer, and repeats on a fast
 import copy
 import inspect
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -250,6 +250,28 @@ class SchedulerSync:
                         f"run later will fail to catch up with it; {_REMEDY}",
                         stacklevel=2,
                     )
+
+
+def follows_calls(value: object) -> bool:
+    """Returns whether this is a scheduler whose position is the number of calls of its ``step()``."""
+    return bool(_schedulers_in({"": value}))
+
+
+def replay_schedule(schedulers: Sequence[tuple[LRScheduler, Any]]) -> None:
+    """Takes the schedulers of one optimizer back to the given states, and repeats their calls since then."""
+    targets = [_calls_of(scheduler) for scheduler, _ in schedulers]
+    for scheduler, state in schedulers:
+        scheduler.load_state_dict(copy.deepcopy(state))
+    last = schedulers[-1][0]
+    for group, rate in zip(last.optimizer.param_groups, copy.deepcopy(last.get_last_lr()), strict=False):
+        group["lr"] = rate
+    calls = [
+        target - _calls_of(scheduler) for (scheduler, _), target in zip(schedulers, targets, strict=True)
+    ]
+    for call in range(max(calls)):
+        for (scheduler, _), count in zip(schedulers, calls, strict=True):
+            if call < count:
+                _repeat_call(scheduler)
 
 
 def _repeat_call(scheduler: LRScheduler) -> None:

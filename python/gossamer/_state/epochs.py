@@ -91,6 +91,11 @@ class Epochs:
         return self._at.first_step is not None
 
     @property
+    def completed(self) -> int:
+        """The job's epochs, including one that has begun."""
+        return self._at.epoch + bool(self._at.division)
+
+    @property
     def is_leaving_epoch(self) -> bool:
         """Whether a rejoin has moved to another epoch, while the script has yet to end the current one."""
         return self._open not in (None, self._at.epoch)
@@ -238,7 +243,9 @@ class Epochs:
         if self._at.first_step is None:
             self._at.start_at(loop.step)
         if loader is not self._loader:
-            self._reader.close()
+            # A resumed script passes through its earlier loops, but the position is that of a later one.
+            if self._shares.steps_of_process or self.completed <= self._completed:
+                self._reader.close()
             self._loader, self._reader = loader, choose_reader(loader, self._at, self._passes, self._shares)
         self._reader.set_nominal(nominal)
         self._declare_data(loop)

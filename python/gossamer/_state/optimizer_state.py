@@ -10,7 +10,8 @@ from torch.optim import Optimizer
 from .._comm.forms import Forms
 from .._comm.serialization import PackedTensor, encode
 from .._comm.tensors import checksum, is_sharded, shard_like, sharding_of
-from .._optim.hyperparameters import warn_about_replaced
+from .._optim.changes import ScriptValues
+from .._optim.hyperparameters import copy_values
 from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
@@ -23,12 +24,17 @@ class OptimizerStates:
 
     Attributes:
         pending: Loaded entries by name, until the script attaches their optimizers.
+        has_successors: Whether the script may yet replace the optimizers that have loaded those entries,
+            because it is passing through loops that the job had completed.
     """
 
     def __init__(self, optimizers: OptimizerSet, forms: Forms) -> None:
         self._optimizers = optimizers
         self._forms = forms
         self.pending: dict[str, Any] = {}
+        self.has_successors = False
+        self._loaded: dict[str, Any] = {}  # the entries that were loaded since the last step
+        self._script_settings: weakref.WeakKeyDictionary[Optimizer, Any] = weakref.WeakKeyDictionary()
         # The values in the parameter groups that were loaded since the last step.
         self._loaded_groups: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
 
@@ -56,31 +62,40 @@ class OptimizerStates:
 
         Only PyTorch's own ``load_state_dict()`` is known to need nothing of the old state.
         """
-        self.pending = {}
+        self.pending, self._loaded = {}, {}
         for optimizer in self._optimizers.attached:
             if type(optimizer).load_state_dict is Optimizer.load_state_dict:
                 optimizer.state.clear()
 
-    def load_pending(self, reports_changes: bool) -> list[Optimizer]:
-        """Loads the entries whose optimizers are attached, and returns those optimizers."""
+    def load_pending(self, compare: Callable[[str, ScriptValues, Any], None] | None) -> list[Optimizer]:
+        """Loads the entries whose optimizers are attached, and returns those optimizers.
+
+        Args:
+            compare: Receives each entry's name, the script's values, and those with which the job began.
+                Without it, the optimizer counts as having begun with the latter.
+        """
         if not self.pending:  # this runs between all steps, and naming the optimizers takes time
             return []
         loaded = []
         for name, optimizer in self._optimizers.by_name().items():
             if name in self.pending:
-                self._load(optimizer, self.pending.pop(name), reports_changes)
+                entry = self._loaded[name] = self.pending.pop(name)
+                script = ScriptValues(
+                    optimizer, self._script_settings.get(optimizer, self._optimizers.settings[optimizer])
+                )
+                self._load(optimizer, entry)
+                if compare:
+                    compare(name, script, entry["settings"])
+                    self._script_settings[optimizer] = script.settings
                 loaded.append(optimizer)
         return loaded
 
-    def _load(self, optimizer: Optimizer, entry: Mapping[str, Any], reports_changes: bool) -> None:
-        if reports_changes:
-            warn_about_replaced(
-                self._optimizers.settings[optimizer],
-                entry["settings"],
-                "the run continues with the optimizer of its checkpoint, which began with",
-                "change param_groups and any scheduler's base_lrs after resume(), or begin a new run with "
-                "start_from()",
-            )
+    def adopt_script_settings(self) -> None:
+        """From now on, checkpoints have the script's hyperparameters as those with which the job began."""
+        self._optimizers.settings.update(self._script_settings)
+        self._script_settings.clear()
+
+    def _load(self, optimizer: Optimizer, entry: Mapping[str, Any]) -> None:
         self._optimizers.settings[optimizer] = entry["settings"]
         if entry["idle"]:
             self._optimizers.idle.add(optimizer)
@@ -91,14 +106,14 @@ class OptimizerStates:
         self._load_state(optimizer, entry)
         if entry.get("reset_momentum"):
             reset_momentum(optimizer)
-        self._loaded_groups[optimizer] = [_copy_values(group) for group in optimizer.param_groups]
+        self._loaded_groups[optimizer] = [copy_values(group) for group in optimizer.param_groups]
 
     def _load_state(self, optimizer: Optimizer, entry: Mapping[str, Any]) -> None:
         forms = self._forms if entry.get("is_foreign") else None
         if "state_dict" not in entry:  # see keep_only_groups()
             with keeping_form(optimizer, forms):
                 for group, saved in zip(optimizer.param_groups, entry["param_groups"], strict=False):
-                    group.update(_copy_values(saved))
+                    group.update(copy_values(saved))
             return
         state_dict = _restore_shards(optimizer, entry["state_dict"], entry["shards"])
         if forms:
@@ -111,14 +126,22 @@ class OptimizerStates:
         """Undoes changes of the parameter groups since they were loaded, unless a step has followed."""
         loaded = self._loaded_groups.get(optimizer, [])
         for group, values in zip(optimizer.param_groups, loaded, strict=False):
-            group.update(_copy_values(values))
+            group.update(copy_values(values))
 
     def end_step(self) -> None:
         self._loaded_groups.clear()
+        self._loaded, self.has_successors = {}, False
 
-    def reject_late_optimizer(self, optimizer: Optimizer) -> None:
-        """Raises ConfigError if state is waiting for an optimizer that is already taking its first step."""
-        if self._optimizers.key(optimizer) in self.pending:
+    def on_discover(self, optimizer: Optimizer) -> None:
+        """Call when an optimizer that is not attached takes its first step.
+
+        Raises:
+            ConfigError: State is waiting for it.
+        """
+        name = self._optimizers.key(optimizer)
+        if self.has_successors and name in self._loaded:  # it replaces one that has loaded its state
+            self.pending[name] = self._loaded[name]
+        elif name in self.pending:
             raise ConfigError(
                 f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
                 "or call attach(optimizer) before resume()"
@@ -141,17 +164,6 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     for group in optimizer.param_groups:
         hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
     return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
-
-
-def _copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
-    values = {}
-    for key, value in group.items():
-        if key == "params":
-            continue
-        if isinstance(value, Tensor):  # schedulers change a learning rate of this type in place
-            value = value.clone()
-        values[key] = value
-    return values
 
 
 def _map_tensors(value: Any, function: Callable[[Any], Any], path: str) -> Any:

@@ -27,7 +27,8 @@ from .._comm.tensors import (
 )
 from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource, TensorRole
 from .._data.shares import Shares
-from .._optim.hyperparameters import reporting_replaced
+from .._optim.changes import HyperparameterChanges, ScriptValues
+from .._optim.hyperparameters import hyperparameters
 from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
@@ -39,6 +40,8 @@ from .optimizer_form import load_foreign
 from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
+from .snapshot import KeptState
+from .unregistered import UnregisteredObjects
 
 # Tensors of other types are stored as bytes.
 _SAFETENSORS_DTYPES = {
@@ -62,6 +65,7 @@ MODEL_FILE_DTYPES = _SAFETENSORS_DTYPES | {
     torch.uint8: "U8",
 }
 
+_MAX_SETTINGS = 16  # per name; a script may register a new scheduler in every epoch
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
 
 # A tensor for the worker: its name, safetensors type, shape, bytes, whether it is the model's, and its role.
@@ -97,11 +101,16 @@ class TrainingState:
 
     Attributes:
         user_values: The keyword arguments of the last ``save()``, or those that were loaded.
-        reports_changes: Whether to warn if loaded hyperparameters replace those of the script.
+        reports_changes: Whether to compare loaded hyperparameters with those of the script.
+        changes: Does that.
+        unregistered: The objects that the script uses without registering them.
+        records: The parts that serve only to resume. Peers do not send them, and older checkpoints lack them.
+        has_loaded: Whether this process continues from a checkpoint or from another peer's state.
         epochs: The position of the epoch loop.
         shares: The peers' numbers of micro-batches.
         last_step_was_dry_run: Whether the only step of this process so far was a dry run.
         is_outline: Whether this process has only a member's small state, for a dry run on its own weights.
+        on_undo: Called when ``undo_changes()`` has replaced the weights.
         loop_total: Returns the total of the ``steps()`` loop that is running, or 0.
     """
 
@@ -152,7 +161,18 @@ class TrainingState:
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self.epochs.skip_schedules = lambda epoch: self._schedulers.skip_epoch(self._objects, epoch)
         optimizers.on_attach = self._load_pending
-        optimizers.on_discover = self._optimizer_states.reject_late_optimizer
+        optimizers.on_discover = self._optimizer_states.on_discover
+        self.has_loaded = False
+        self.changes = HyperparameterChanges(comm.run.accepts_changed_job)
+        self._compares: bool | None = None  # whether the loaded settings are this rank's; None from a peer
+        # By name, the class and the hyperparameters of each scheduler that the script has registered.
+        self._settings: dict[str, list[dict[str, str]]] = {}
+        self._saved_settings: dict[str, list[dict[str, str]]] = {}
+        self._loaded_objects: dict[str, Any] = {}  # the states that objects have loaded since the last step
+        self._kept: KeptState | None = None
+        self.on_undo: Callable[[], None] = lambda: None
+        self.unregistered = UnregisteredObjects(comm, optimizers, self._objects.values())
+        self.records: dict[str, StatePart] = {"unregistered": self.unregistered}
 
     def register(self, objects: Mapping[str, Stateful], owner: str | None = None) -> None:
         if owner not in (None, "job", "rank"):
@@ -175,8 +195,65 @@ class TrainingState:
                 self._of_rank.add(name)
             else:
                 self._of_rank.discard(name)
+            self._note_registration(name, value)
         self._objects.update(objects)
         self.catch_up()
+        if self._kept:
+            self._kept.add({name: value for name, value in objects.items() if not is_loader(value)})
+
+    def _note_registration(self, name: str, value: Stateful) -> None:
+        if (adopted := self.unregistered.on_register(value)) is not None:
+            self._pending_objects.setdefault(name, adopted)
+        if self._kept and name in self._loaded_objects and self._objects.get(name) is not value:
+            self._pending_objects[name] = self._loaded_objects[name]  # it is that of a later loop's object
+        if isinstance(value, LRScheduler) and self._objects.get(name) is not value:
+            history = self._settings.setdefault(name, [])
+            settings = {"class": type(value).__name__, **hyperparameters(value)}
+            history[:] = [*(earlier for earlier in history[-_MAX_SETTINGS:] if earlier != settings), settings]
+
+    @property
+    def has_stepped(self) -> bool:
+        return self._steps_taken > 0
+
+    @property
+    def has_loaded_only(self) -> bool:
+        """Whether the state is that of a checkpoint, which this process has not trained yet."""
+        return self._resumed_step is not None and not self.has_stepped
+
+    @property
+    def restores_data(self) -> bool:
+        """Whether the script has a loader or sampler that finds its position by itself."""
+        return self.shares.has_dealer or any(map(is_loader, self._objects.values()))
+
+    # The code between loops that a resumed job had completed; see loop_history.py
+
+    @property
+    def is_kept(self) -> bool:
+        return self._kept is not None
+
+    def keep_for_later_loop(self, has_begun: bool) -> None:
+        """Remembers the state. ``has_begun`` says whether the job had taken steps in that loop."""
+        model, _ = self._replica.training_values(lambda: self._model_tensors(with_parameters=True))
+        modules = {name: module.get_extra_state() for name, module in self._stateful_modules().items()}
+        self._kept = KeptState({"model": model, "modules": modules}, self._gpu)
+        self._kept.add({name: value for name, value in self._objects.items() if not is_loader(value)})
+        self._kept.add(self._optimizers.by_name())
+        self._optimizer_states.has_successors = has_begun
+
+    def undo_changes(self, is_final: bool = False) -> None:
+        """Returns the model to the kept state. If that ``is_final``, so does everything else."""
+        if self._kept is None:
+            return
+        self._flat.validate()
+        kept = self._kept.model.restore()
+        with torch.no_grad(), self._replica.in_training_mode(always=True):
+            self._restore_model(kept["model"], StateSource.EXACT, lambda tensor: tensor, is_foreign=False)
+        self._comm.push_model()
+        self._restore_extra_states(kept, is_foreign=False)
+        self.on_undo()
+        if is_final:
+            self._kept, rest = None, self._kept
+            rest.restore_others()
 
     def registered_modules(self) -> list[nn.Module]:
         return [value for value in self._objects.values() if isinstance(value, nn.Module)]
@@ -293,7 +370,8 @@ class TrainingState:
             )
             self._awaited = set()
         self._has_rank_state = True
-        self._random_in_loop = None
+        self._random_in_loop = self._kept = None
+        self._loaded_objects = {}
         self._steps_taken += 1
         self.last_step_was_dry_run = self._in_dry_run
         self._optimizer_states.end_step()
@@ -333,6 +411,12 @@ class TrainingState:
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
+        if self._kept is None:
+            return self._collect(with_parameters)
+        with self._kept.in_effect():
+            return self._collect(with_parameters)
+
+    def _collect(self, with_parameters: bool) -> dict[str, Any]:
         self._replica.copies.stop_following()  # an evicted peer saves during the exchange
         model, omitted = self._replica.training_values(lambda: self._model_tensors(with_parameters))
         loaders = [name for name, value in self._objects.items() if self.epochs.owns(value)]
@@ -356,7 +440,14 @@ class TrainingState:
             "rng": rng.get_state(self._gpu),
             "in_loop": self._is_in_loop(),
             "user": self.user_values,
+            **(self._collect_records() if with_parameters else {}),
         }
+
+    def _collect_records(self) -> dict[str, Any]:
+        # Until the script's values have been compared, they must not pass for those of the job.
+        settings = self._settings if self._optimizers.on_next_step is None else {}
+        records = {name: record.state_dict() for name, record in self.records.items()}
+        return {"records": {**records, "settings": {**self._saved_settings, **settings}}}
 
     def _model_tensors(self, with_parameters: bool) -> dict[str, Tensor]:
         tensors = {**self._flat.frozen, **self._persistent_buffers()}
@@ -429,6 +520,16 @@ class TrainingState:
         is_of_rank = source != StateSource.PEER and not is_foreign and saved_rank == self._comm.rank
         self._resumed_step = None if source == StateSource.PEER else int(state["schedulers"]["step"])
         self._take_objects(state, is_of_rank)
+        self.has_loaded, self._kept = True, None
+        self._compares = None if source == StateSource.PEER else is_of_rank
+        if source != StateSource.PEER:
+            records = {} if is_foreign else state.get("records", {})
+            self._saved_settings = records.get("settings", {})
+            for name, record in self.records.items():
+                record.load_state_dict(records.get(name, {}), own=is_of_rank)
+            for name, value in self._objects.items():
+                if name not in self._pending_objects and (adopted := self.unregistered.on_register(value)):
+                    self._pending_objects[name] = adopted
         foreign = state["objects"] if is_foreign else state.get("foreign", ())
         self._foreign = (self._pending_objects.keys() & foreign) - self._of_rank
         self._optimizers.stepped.clear()
@@ -454,6 +555,8 @@ class TrainingState:
             state["schedulers"], state["objects"], self._forms if is_foreign else None
         )
         self._schedulers.forget_positions(self._of_rank - set(state["of_rank"] if is_of_rank else ()))
+        if self.changes.accepts:  # those positions have the earlier hyperparameters
+            self._schedulers.forget_positions(state["objects"])
 
     def _restore_extra_states(self, state: Mapping[str, Any], is_foreign: bool) -> None:
         modules = self._stateful_modules()
@@ -493,6 +596,7 @@ class TrainingState:
 
     def _warn_about_missing(self, state: Mapping[str, Any]) -> None:
         missing = self._objects.keys() - state["objects"].keys() - {*state["loaders"], *state["of_rank"]}
+        missing -= self._loaded_objects.keys()  # it was saved before the script registered it
         if state["optimizers"]:
             missing |= self._optimizers.by_name().keys() - state["optimizers"].keys()
         if missing:
@@ -748,34 +852,60 @@ class TrainingState:
                 stacklevel=2,
             )
 
-    def warn_about_unregistered_scheduler(self) -> None:
-        """Warns if a peer would restart its learning-rate schedule when it resumes or rejoins."""
-        groups = [group for optimizer in self._optimizers.attached for group in optimizer.param_groups]
-        registered = any(map(_is_scheduler, self._objects.values()))
-        if any("initial_lr" in group for group in groups) and not registered:
-            warnings.warn(
-                "the learning-rate scheduler is not registered, so peers that rejoin, resume or run "
-                "asynchronously will use a wrong learning rate; call register_state(scheduler=scheduler)",
-                stacklevel=2,
-            )
-
     def _load_pending(self) -> None:
         """Gives loaded state to the optimizers and objects that are known by now."""
-        reports_changes = self.reports_changes and self._comm.is_main
-        for optimizer in self._optimizer_states.load_pending(reports_changes):
+        compares = self.reports_changes and self._compares is not None
+        loaded: list[Any] = self._optimizer_states.load_pending(self._compare if compares else None)
+        for optimizer in loaded:
             if self._guarded:
                 self._guarded[optimizer] = self._checksums(optimizer)
+        if self._kept:
+            self._kept.add({self._optimizers.key(optimizer): optimizer for optimizer in loaded})
         for name, value in self._objects.items():
             if name in self._pending_objects or name in self._awaited:
                 self._check_division(name, value)
-            if name not in self._pending_objects:
+            if name not in self._pending_objects or self._is_replaced_later(name):
                 continue
-            remedy = "change it after resume() and register_state(), or begin a new run with start_from()"
-            with reporting_replaced([value], remedy, reports_changes):
-                self._load_object(name, value)
-            # A scheduler's state lacks the learning rate, which its constructor has reset to that of step 0.
             if isinstance(value, LRScheduler):
-                self._optimizer_states.restore_groups(value.optimizer)
+                self._load_scheduler(name, value, compares)
+                loaded.append(value)
+            else:
+                self._load_object(name, value)
+        if loaded and compares:
+            states = self._pending_objects.values()
+            self.changes.apply(any(isinstance(state, Mapping) and "_last_lr" in state for state in states))
+
+    def _is_replaced_later(self, name: str) -> bool:
+        """Returns whether a name's state is for a scheduler of another class, which the script registers."""
+        classes = [settings["class"] for settings in self._saved_settings.get(name, [])]
+        kind = type(self._objects[name]).__name__
+        return kind in classes and kind != classes[-1]
+
+    def _load_scheduler(self, name: str, scheduler: LRScheduler, compares: bool) -> None:
+        own = self._settings[name][-1]
+        script = ScriptValues(scheduler, {key: text for key, text in own.items() if key != "class"})
+        self._load_object(name, scheduler)
+        # A scheduler's state lacks the learning rate, which its constructor has reset to that of step 0.
+        self._optimizer_states.restore_groups(scheduler.optimizer)
+        history = self._saved_settings.get(name)
+        if compares and history:
+            self._compare(name, script, own if own in history else history[-1])
+        elif compares:  # the script that saved the state may have changed these values while it ran
+            self.compare_settings(name, script, hyperparameters(scheduler), refuses=False)
+
+    def _compare(self, name: str, script: ScriptValues, saved: Mapping[str, str]) -> None:
+        self.compare_settings(name, script, saved, refuses=bool(self._compares))
+
+    def compare_settings(
+        self, name: str, script: ScriptValues, saved: Mapping[str, str], refuses: bool
+    ) -> None:
+        """Like ``HyperparameterChanges.add()``. The next update settles the differences."""
+        self.changes.add(name, script, saved, refuses)
+        self._optimizers.on_next_step = self._settle_changes
+
+    def _settle_changes(self) -> None:
+        self.changes.settle(warns=self._comm.is_main)
+        self._optimizer_states.adopt_script_settings()
 
     def _check_division(self, name: str, value: Stateful) -> None:
         if name in self._of_rank and is_loader(value) and self._saved_processes != self._comm.regular_size:
@@ -791,7 +921,7 @@ class TrainingState:
         stale = None
         if isinstance(value, DataLoader) and getattr(value, "_iterator", None) is not None:
             stale = weakref.ref(value._iterator)
-        state = self._pending_objects.pop(name)
+        state = self._loaded_objects[name] = self._pending_objects.pop(name)
         is_foreign = name in self._foreign
         self._foreign.discard(name)
         if is_foreign and isinstance(value, nn.Module | Optimizer | LRScheduler):
@@ -868,8 +998,3 @@ def _drop_replica(state: dict[str, Any]) -> None:
     for entry in state["optimizers"].values():
         if "state_dict" in entry:
             keep_only_groups(entry)
-
-
-def _is_scheduler(value: Any) -> bool:
-    """Also recognizes the schedulers and wrappers of other libraries, which have no common base class."""
-    return hasattr(value, "optimizer") or hasattr(value, "scheduler")

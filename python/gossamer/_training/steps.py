@@ -2,21 +2,28 @@
 
 import contextlib
 import math
+import warnings
 from collections.abc import Callable, Iterator
 from typing import TypeVar
+
+from torch import nn
+from torch.optim.swa_utils import AveragedModel
 
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.local_group import Call
+from .._comm.tensors import checksum
 from .._core import Attendance, StateSource, Terminated
 from .._optim.estimators import Estimators
 from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime import rng
-from .._runtime.errors import Error
+from .._runtime.errors import ConfigError, Error
 from .._runtime.loop import ExplicitLoop
 from .._runtime.peer import WorkerHandle
+from .._state.first_batches import FirstBatches
 from .._state.loads import WeightLoadTracker
+from .._state.loop_history import Loop, LoopHistory
 from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .buffers import BufferSync
@@ -26,6 +33,7 @@ from .model_guard import ModelGuard
 from .step import TrainingStep
 
 _Item = TypeVar("_Item")
+_FIRST_ITERATIONS = 5  # of a loop, in which an unregistered object is refused
 
 
 class StepBoundaries:
@@ -43,6 +51,8 @@ class StepBoundaries:
         backward: Observes its backward passes.
         evaluations: Runs the script's evaluation function.
         resumes: Whether the job has resumed, or the script has called ``resume()``.
+        after_loop: Called when ``steps()`` or ``epochs()`` has no steps left.
+        first_batches: Notices data that starts over.
     """
 
     def __init__(
@@ -118,11 +128,30 @@ class StepBoundaries:
         state.epochs.declare_batches = self.step.declare_batches
         self._hooks = StepHooks(comm, optimizers, self.step, self.evaluations.check_personal_optimizer)
         self.backward = self._hooks.backward
+        self._history = LoopHistory(state, optimizers, lambda: self.loop.step)
+        self.first_batches = FirstBatches(comm)
+        state.records.update(loops=self._history, first_batches=self.first_batches)
+        state.on_undo = loads.mark
+        self.after_loop: Callable[[], None] = lambda: None
+        self._iterations = 0  # of the latest loop, in this process
+        self._has_warned = False  # about an unregistered object
 
-    def watch_loop(self, loop: Iterator[_Item]) -> Iterator[_Item]:
-        """Yields the items of ``steps()`` or ``epochs()``, and tells the checks about a ``break``."""
+    def watch_loop(self, loop: Iterator[_Item], unit: str = "", total: int = 0) -> Iterator[_Item]:
+        """Yields the items of ``steps()`` or ``epochs()``, and tells the checks about a ``break``.
+
+        The script's own loops have a ``unit`` and a ``total``, by which a resumed job recognizes them.
+        """
+        name = Loop(unit, int(total))
+        self._iterations = 0
+        self._state.unregistered.begin_loop()
+        if unit:
+            self.loop.continue_run()
         try:
-            yield from loop
+            if not unit or self._history.begin(name):
+                yield from loop
+            if unit:
+                self._history.end(name)
+                self.after_loop()
         except GeneratorExit:
             # An abandoned loop may be finalized at any time, also during a call of the worker.
             if WorkerHandle.current() is self._peer:
@@ -135,6 +164,10 @@ class StepBoundaries:
         """Ends a step that the script has skipped, because the other peers have ended theirs by now."""
         if not self._hooks.in_optimizer:
             self.step.before_collective(name)
+        if self._state.is_kept and not (self._replica.is_averaged or self.step.state.passes):
+            self._state.undo_changes()  # it may save or average the model
+        if name == "finish()" and self.loop.has_started:
+            self._require_claimed(self._state.unregistered.unclaimed_modules)
         for check in self._checks:
             check.collective_starts()
 
@@ -193,6 +226,7 @@ class StepBoundaries:
         self.step.before_using_model()
         self.guard.check()
         self._comm.check_model()
+        self.first_batches.remove_hooks()  # the block may export the model
         with self._peer.evaluation(Attendance.REQUIRED):
             self._buffers.synchronize()
             # An exchange that only one side has applied would bias the mean.
@@ -223,6 +257,11 @@ class StepBoundaries:
         return proceed
 
     def _begin_iteration(self) -> None:
+        if self._iterations < _FIRST_ITERATIONS:
+            self._check_unregistered()
+        self._iterations += 1
+        if not self.first_batches.is_done and self.loop.open_total:
+            self._watch_first_batches()
         for check in self._checks:
             check.iteration_started()
 
@@ -236,10 +275,86 @@ class StepBoundaries:
     def _after_step(self) -> None:
         if self.step.taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
-            may_jump = self.resumes or self._peer.run.asynchronous
-            if self._peer.run.elastic or (may_jump and self.loop.in_iteration):
-                self._state.warn_about_unregistered_scheduler()
             if self.loop.in_iteration and (self._peer.run.elastic or self._peer.checkpointer.enabled):
                 self._state.check_optimizers()
         if not self.loop.in_iteration:
             self.evaluations.end_plain_step()
+
+    # Objects that would start over
+
+    @property
+    def _is_resumable(self) -> bool:
+        """Whether the loop saves checkpoints, from which a later job would continue."""
+        checkpointer = self._peer.checkpointer
+        return checkpointer.enabled and (self.resumes or checkpointer.requested or not WorkerHandle.simulated)
+
+    def _watch_first_batches(self) -> None:
+        if not self._is_resumable:
+            self.first_batches.is_done = True
+            return
+        step, state = self.loop.step, self._state
+        may_start_over = step == self._history.first_step or state.restores_data or state.changes.accepts
+        self.first_batches.begin_iteration(step, may_start_over)
+
+    def _check_unregistered(self) -> None:
+        """A new job is refused. One that has resumed goes on, because it has progress to lose."""
+        unregistered, run = self._state.unregistered, self._peer.run
+        unregistered.has_trained = True
+        # A module that the script updates by itself would miss those updates before its next use.
+        self._require_claimed([kind for kind in unregistered.unclaimed_modules if kind != "AveragedModel"])
+        is_resumable = self._is_resumable
+        if self._has_warned or not (is_resumable or run.elastic or run.asynchronous):
+            return
+        found = unregistered.find()
+        if not found:
+            return
+        description, name = found
+        remedy = f"call gossip.register_state({name}={name}) before the loop"
+        if is_resumable and not self._state.has_loaded:
+            raise ConfigError(
+                f"{description} is not registered, so a resumed job would start it over; {remedy}"
+            )
+        if name == "scheduler" or self._state.has_loaded:
+            self._has_warned = True
+            warnings.warn(
+                f"{description} is not registered, so it does not follow the step of a peer that resumes, "
+                f"rejoins or runs asynchronously; {remedy}",
+                stacklevel=2,
+            )
+
+    def _require_claimed(self, classes: list[str]) -> None:
+        if self._state.changes.accepts:
+            self._state.unregistered.forget_modules(classes)
+        elif classes:
+            raise ConfigError(
+                f"the checkpoint has an averaged copy of the model ({classes[0]}), which this job has not "
+                "restored; call gossip.register_state(ema=ema) before the loop or, to go on without it, set "
+                "checkpoint.accept_changed_job"
+            )
+
+    def before_averaging(self, module: nn.Module) -> None:
+        """Call before ``average_module()``, whose argument may be an EMA that the script updates."""
+        unregistered = self._state.unregistered
+        if not self.loop.has_started:
+            return
+        is_new = unregistered.is_new(module)
+        if unregistered.note_use(module) or not (is_new and self._state.has_loaded and self._is_resumable):
+            return
+        remedy = "call gossip.register_state(ema=ema) before the loop"
+        if self._state.has_loaded_only and not (self._state.changes.accepts or self._is_like_model(module)):
+            raise ConfigError(
+                f"the job has resumed at step {self.loop.step} without a state for this "
+                f"{type(module).__name__}, so it is untrained; {remedy} in a new job or, to use it all the "
+                "same, set checkpoint.accept_changed_job"
+            )
+        if not isinstance(module, AveragedModel) and self._comm.is_main:
+            warnings.warn(
+                f"the job has resumed without a state for this {type(module).__name__}, so an average in it "
+                f"has started over; {remedy}",
+                stacklevel=4,
+            )
+
+    def _is_like_model(self, module: nn.Module) -> bool:
+        """Returns whether the script has just copied the model's weights into a module."""
+        pairs = zip(module.parameters(), self._comm.flat.model.parameters(), strict=False)
+        return all(checksum(theirs) == checksum(own) for theirs, own in pairs)

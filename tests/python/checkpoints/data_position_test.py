@@ -174,7 +174,7 @@ def test_killed_peer_with_a_shorter_shard_continues_at_the_step_of_the_job():
     def run(rank, fails):
         model = nn.Linear(1, 1)
         with gossamer.join(model, optimizer := sgd(model), exact_steps=0, out="out") as gossip:
-            for _, batches in gossip.epochs(range(lengths[rank]), 1):
+            for _, batches in gossip.epochs(range(lengths[rank]), 1, allow_uneven=True):
                 for batch in batches:
                     assert batch == gossip.step
                     if fails and (rank, batch) == (1, 6):

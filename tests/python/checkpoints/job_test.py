@@ -415,7 +415,7 @@ def test_only_private_data_of_a_fixed_job_may_have_its_own_batch(data, mode, is_
         model = mlp(device="cpu")
         optimizer = sgd(model)
         with gossamer.join(model, optimizer, out="out", exact_steps=2, membership={"mode": mode}) as gossip:
-            for _, batches in gossip.epochs(DataLoader(data, 2 + 2 * gossip.rank), 1):
+            for _, batches in gossip.epochs(DataLoader(data, 2 + 2 * gossip.rank), 1, allow_uneven=True):
                 for _ in itertools.islice(batches, 12):
                     optimizer.zero_grad()
                     (sum(each.sum() for each in model.parameters()) / 1e4).backward()

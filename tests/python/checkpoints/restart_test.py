@@ -413,16 +413,12 @@ def test_timed_checkpoints_do_not_block_the_collectives_of_the_script():
 
 
 @pytest.mark.quick
-def test_overridden_learning_rate_is_reported():
-    def run():
-        with pytest.warns(UserWarning, match="began with lr=0.01, so the script's lr=0.5 has no effect"):
-            return run_steps(4, lr=0.5)[2]
-
+def test_changed_learning_rate_is_refused():
     launch(run_steps, 1, 2)
-    assert launch(run, 1) == [0.01]
+    with raises("ConfigError", "is 0.5 here, but 0.01 in the checkpoint"):
+        launch(run_steps, 1, 4, lr=0.5)
 
 
-@pytest.mark.long
 def test_fine_tuning_takes_only_the_weights_and_resumes_itself():
     pretrained = launch(run_steps, 2, 9, "first", algorithm="d-psgd")[0][3]
     settings = {"lr": 1e-5, "start_from": "first/checkpoints", "force": True}

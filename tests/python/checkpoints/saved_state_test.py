@@ -210,17 +210,17 @@ def test_refuses_to_save_what_it_could_not_resume(pack, cause):
         launch(run, 1)
 
 
-@pytest.mark.long_except("changes3-which has T_max=10, so the script's T_max=20 has no effect")
+@pytest.mark.long_except("changes3-T_max of CosineAnnealingLR is 20 here, but 10")
 @pytest.mark.parametrize(
     "changes, message",
     [
         ({}, None),
-        ({"beta": 0.5}, "the script's betas=(0.5, 0.999) has no effect"),
-        ({"amsgrad": True}, "the script's amsgrad=True has no effect"),
-        ({"period": 20}, "which has T_max=10, so the script's T_max=20 has no effect"),
+        ({"beta": 0.5}, "betas of AdamW is (0.5, 0.999) here"),
+        ({"amsgrad": True}, "amsgrad of AdamW is True here"),
+        ({"period": 20}, "T_max of CosineAnnealingLR is 20 here, but 10"),
     ],
 )
-def test_resume_reports_each_replaced_hyperparameter(changes, message):
+def test_resume_refuses_each_changed_hyperparameter(changes, message):
     def run(beta=0.9, amsgrad=False, period=10):
         model = mlp()
         optimizer = torch.optim.AdamW(model.parameters(), betas=(beta, 0.999), amsgrad=amsgrad)
@@ -237,6 +237,8 @@ def test_resume_reports_each_replaced_hyperparameter(changes, message):
         return [str(warning.message) for warning in caught]
 
     launch(run, 1)
-    (found,) = launch(functools.partial(run, **changes), 1)
-    assert len(found) == (message is not None)
-    assert all(message in text for text in found), found
+    if message is None:
+        assert launch(run, 1) == [[]]
+    else:
+        with raises("ConfigError", message):
+            launch(functools.partial(run, **changes), 1)

@@ -1,0 +1,114 @@
+"""Refuses a resumed ``steps()`` loop whose data has started over."""
+
+import contextlib
+import functools
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
+
+from .._comm.communicator import Communicator
+from .._data.own_pace import digest_batch
+from .._runtime.errors import ConfigError
+from .local_hook import add_local_hook
+
+_WATCHED_STEPS = 64  # enough to see that a small dataset returns to its first batch by itself
+_MAX_TENSORS = 8
+
+
+class FirstBatches:
+    """Keeps checksums of the model's inputs in the job's first steps, and compares a resumed job's first one.
+
+    It cannot see the inputs of a model that is compiled after joining, or whose ``forward()`` is not called.
+
+    Attributes:
+        is_done: Whether it needs no further iterations.
+    """
+
+    def __init__(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._digests: dict[int, list[int]] = {}  # by step
+        self._is_unchecked = False  # a state has been loaded, and no iteration has begun since
+        self._compares = False
+        self._step: int | None = None  # whose first forward pass has yet to come
+        self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
+        self._has_hooks = self._has_seen_inputs = False
+        self.is_done = False
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"digests": list(self._digests.items())}
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        self._digests = {step: list(digest) for step, digest in state["digests"]} if state and own else {}
+        self._is_unchecked = True
+
+    def begin_iteration(self, step: int, may_start_over: bool) -> None:
+        """Call before each iteration of ``steps()``, until ``is_done``.
+
+        Args:
+            step: The job's step.
+            may_start_over: Whether the data has a reason to be at its beginning in a resumed job.
+        """
+        self._compares = self._is_unchecked and bool(self._digests) and not may_start_over
+        self._is_unchecked = False
+        if self._compares or step < _WATCHED_STEPS:
+            self._step = step
+            self._add_hooks()
+            return
+        self._step, self.is_done = None, True
+        if self._has_seen_inputs:  # otherwise, the hook may be in a graph, which would be compiled again
+            self.remove_hooks()
+
+    def remove_hooks(self) -> None:
+        """The next iteration adds them again if it needs them."""
+        self._hooks.close()
+        self._has_hooks = False
+
+    def _add_hooks(self) -> None:
+        if self._has_hooks:
+            return
+        self._has_hooks = True
+        model = self._comm.flat.model
+        for module in model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]:
+            if not isinstance(module, torch.jit.ScriptModule):
+                register = functools.partial(module.register_forward_pre_hook, with_kwargs=True)
+                self._hooks.enter_context(add_local_hook(register, self._forward))
+
+    def _forward(self, _: nn.Module, args: Any, kwargs: Any) -> None:
+        if torch.compiler.is_compiling() or self._step is None or not torch.is_grad_enabled():
+            return
+        step, self._step, self._has_seen_inputs = self._step, None, True
+        digest = _digest((args, kwargs))
+        if self._compares and self._starts_over(step, digest):
+            raise ConfigError(
+                f"the job resumes at step {step}, but its data begins again with the first batch; iterate "
+                "with epochs(), pass a loader that has a state to register_state(), or derive the batch from "
+                "the step, and to repeat the data all the same, set checkpoint.accept_changed_job"
+            )
+        if digest and step < _WATCHED_STEPS:
+            self._digests.setdefault(step, digest)
+
+    def _starts_over(self, step: int, digest: list[int] | None) -> bool:
+        """Returns whether this is the first batch, although the data would not have come back to it now."""
+        (first_step, first), *later = sorted(self._digests.items())
+        if digest != first or not later:
+            return False
+        period = next((other - first_step for other, seen in later if seen == first), None)
+        one_pass = [tuple(seen) for other, seen in later if period is None or other - first_step < period]
+        if len(set(one_pass)) < len(one_pass):  # there are so few batches that they repeat by chance
+            return False
+        return period is None or ((step - first_step) % period != 0 and not self._comm.run.asynchronous)
+
+
+def _digest(inputs: Any) -> list[int] | None:
+    """Returns None if the inputs have no values that can be read now, as inside ``torch.vmap()``."""
+    tensors = [leaf for leaf in tree_leaves(inputs) if type(leaf) is Tensor][:_MAX_TENSORS]
+    if not tensors or (
+        any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing()
+    ):
+        return None
+    try:
+        return list(digest_batch([tensor.detach().cpu() for tensor in tensors]))
+    except RuntimeError:
+        return None

@@ -1,0 +1,129 @@
+"""Keeps the code between a script's loops from changing a state that was saved in a later one.
+
+A resumed script runs from its beginning. Its loops up to the saved one take no step, but the code after each
+of them runs again, and may reset a layer that has been trained since. The state is therefore kept when such a
+loop ends, and put back before anything uses it.
+"""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from .._optim.optimizer_set import OptimizerSet
+from .state import TrainingState
+
+_Groups = dict[str, list[dict[str, Any]]]  # the numbers in the parameter groups, by the optimizer's name
+
+
+class Loop(NamedTuple):
+    """Identifies a call of ``steps()`` or ``epochs()``."""
+
+    unit: str
+    total: int
+
+
+class LoopHistory:
+    """The loops that the job has run, which checkpoints keep.
+
+    Args:
+        state: Provides the snapshots.
+        optimizers: The attached ones.
+        step: Returns the job's step.
+
+    Attributes:
+        first_step: That of the latest loop.
+    """
+
+    def __init__(self, state: TrainingState, optimizers: OptimizerSet, step: Callable[[], int]) -> None:
+        self._state, self._optimizers, self._step = state, optimizers, step
+        self._earlier: dict[Loop, bool] = {}  # whether each has reached its total, or was left
+        self._latest: Loop | None = None
+        self._has_ended = False  # whether the latest one has reached its total
+        self.first_step = 0
+        # The groups at the end of the previous loop and at the start of the latest one, and at its end.
+        self._gap: tuple[_Groups, _Groups] = {}, {}
+        self._at_end: _Groups = {}
+        self._is_behind = False  # the script has yet to reach the loop of the loaded state
+        self._is_skipping = False  # it is in one of the loops before that
+        self._saved_latest: Loop | None = None
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "earlier": [[*loop, has_ended] for loop, has_ended in self._earlier.items()],
+            "latest": list(self._latest or ()),
+            "first_step": self.first_step,
+            "gap": list(self._gap),
+        }
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        self._is_behind = True
+        if not state:
+            return
+        self._earlier = {Loop(unit, total): has_ended for unit, total, has_ended in state["earlier"]}
+        self._latest = self._saved_latest = Loop(*state["latest"]) if state["latest"] else None
+        self.first_step = state["first_step"]
+        if own:
+            self._gap = state["gap"][0], state["gap"][1]
+
+    def begin(self, loop: Loop) -> bool:
+        """Call once the job has resumed. Returns False if it had left this loop for a later one."""
+        self._is_behind &= not self._state.has_stepped
+        self._is_skipping = self._is_behind and loop != self._latest and loop in self._earlier
+        if not self._is_behind:
+            self._begin_new(loop)
+            return True
+        edited = {} if self._is_skipping else self._edited_values()
+        self._state.undo_changes(is_final=True)
+        self._assign(edited)
+        if self._is_skipping:
+            return self._earlier[loop]
+        self._latest, self._is_behind, self._has_ended = loop, False, False
+        return True
+
+    def _begin_new(self, loop: Loop) -> None:
+        if self._latest is not None and self._latest != loop:
+            self._earlier[self._latest] = self._has_ended
+        self._gap = (self._at_end, self._groups()) if self._has_ended else ({}, {})
+        self._latest, self._has_ended, self.first_step = loop, False, self._step()
+
+    def end(self, loop: Loop) -> None:
+        """Call when a loop has no steps left, or was not begun."""
+        if self._is_skipping or self._is_before_saved_state(loop):
+            self._is_behind, self._is_skipping = True, False
+            self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
+            self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
+        else:
+            self._has_ended, self._at_end = True, self._groups()
+
+    def _is_before_saved_state(self, loop: Loop) -> bool:
+        """Recognizes an earlier loop that is not on record, as in an older checkpoint."""
+        completed = self._state.epochs.completed if loop.unit == "epochs" else self._step()
+        return self._state.has_loaded_only and completed > loop.total and loop != self._saved_latest
+
+    def _edited_values(self) -> _Groups:
+        """Returns the values that the code before the saved loop now sets differently than it did."""
+        if not self._state.is_kept:
+            return {}
+        edited: _Groups = {}
+        for name, groups in self._groups().items():
+            before, after = (gap.get(name, []) for gap in self._gap)
+            edited[name] = [
+                {key: value for key, value in now.items() if value not in (old.get(key), new.get(key, value))}
+                for now, old, new in zip(groups, before, after, strict=False)
+            ]
+            for new, values in zip(after, edited[name], strict=False):
+                new.update(values)
+        return edited
+
+    def _groups(self) -> _Groups:
+        return {
+            name: [
+                {key: value for key, value in group.items() if type(value) is float}
+                for group in optimizer.param_groups
+            ]
+            for name, optimizer in self._optimizers.by_name().items()
+        }
+
+    def _assign(self, values: _Groups) -> None:
+        for name, optimizer in self._optimizers.by_name().items():
+            for group, own in zip(optimizer.param_groups, values.get(name, []), strict=False):
+                group.update(own)

@@ -1,0 +1,66 @@
+"""Keeps the training state while the script runs code that must not change it."""
+
+import contextlib
+import copy
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.utils._pytree import tree_leaves
+
+from .._comm.tensors import local
+from .._optim.hyperparameters import copy_values
+from .._runtime import rng
+from .replica import assign
+
+
+class Snapshot:
+    """A state dict whose tensors have copies in host memory, so that a GPU does not hold them twice."""
+
+    def __init__(self, state: Any) -> None:
+        tensors = {id(leaf): leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)}
+        self._state = copy.deepcopy(state, dict(tensors))
+        self._values = [(tensor, local(tensor).detach().to("cpu", copy=True)) for tensor in tensors.values()]
+
+    def restore(self) -> Any:
+        """Writes the values back into those tensors, and returns the state dict."""
+        with torch.no_grad():
+            for tensor, value in self._values:
+                assign(tensor, value)
+        return copy.deepcopy(self._state, {id(tensor): tensor for tensor, _ in self._values})
+
+
+class KeptState:
+    """The model's state, that of further objects, and the random number generators.
+
+    Attributes:
+        model: The first of these.
+    """
+
+    def __init__(self, model: Any, gpu: int | None) -> None:
+        self.model = Snapshot(model)
+        self._gpu, self._random = gpu, rng.get_state(gpu)
+        self._others: dict[str, tuple[Any, Snapshot]] = {}
+
+    def add(self, owners: Mapping[str, Any]) -> None:
+        """Keeps the present state of these optimizers or registered objects."""
+        self._others.update({name: (owner, Snapshot(owner.state_dict())) for name, owner in owners.items()})
+
+    def restore_others(self) -> None:
+        """Restores everything but the model."""
+        for owner, snapshot in self._others.values():
+            owner.load_state_dict(snapshot.restore())
+        rng.set_state(self._random, self._gpu)
+
+    @contextlib.contextmanager
+    def in_effect(self) -> Iterator[None]:
+        """Like ``restore_others()``, but the script keeps the values that it has given parameter groups."""
+        optimizers = [owner for owner, _ in self._others.values() if isinstance(owner, Optimizer)]
+        values = [list(map(copy_values, optimizer.param_groups)) for optimizer in optimizers]
+        self.restore_others()
+        yield
+        for optimizer, groups in zip(optimizers, values, strict=True):
+            for group, own in zip(optimizer.param_groups, groups, strict=True):
+                group.update(own)

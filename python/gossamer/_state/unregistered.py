@@ -1,0 +1,227 @@
+"""Finds the schedulers and averaged models that a script has not registered, which would start over.
+
+Neither is reachable from the optimizer or the model, so they are noticed when the script uses them.
+"""
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer, lr_scheduler
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.swa_utils import AveragedModel
+
+from .._comm.communicator import Communicator
+from .._comm.serialization import encode
+from .._optim.optimizer_set import OptimizerSet
+from .._runtime.errors import ConfigError
+from .._runtime.peer import WorkerHandle
+
+_USES = (
+    (AveragedModel, "update_parameters"),
+    (LRScheduler, "step"),
+    (ReduceLROnPlateau, "step"),
+    (lr_scheduler.ChainedScheduler, "step"),
+    (lr_scheduler.CosineAnnealingWarmRestarts, "step"),
+    (lr_scheduler.SequentialLR, "step"),
+)
+_MAX_PARTS = 64  # a longer list in a registered object holds data
+
+
+class UnregisteredObjects:
+    """An object that the first steps of a loop reveal must be registered; see ``find()``.
+
+    It would be too late to refuse one that comes into use afterwards, such as SWA's model. Checkpoints
+    include such an object, and it gets its state back when a resumed script first uses or registers it.
+
+    Args:
+        comm: The peer's communicator.
+        optimizers: Those of the model.
+        registered: A view of the objects of ``register_state()``.
+
+    Attributes:
+        has_trained: Whether this process has begun an iteration.
+    """
+
+    def __init__(self, comm: Communicator, optimizers: OptimizerSet, registered: Collection[Any]) -> None:
+        self._model, self._optimizers, self._registered = comm.flat.model, optimizers, registered
+        self.has_trained = False
+        self._is_in_loop = False  # before the first one, a script may move a scheduler by itself
+        self._covered: weakref.WeakSet[Any] = weakref.WeakSet()  # those that are or were registered
+        self._seen: weakref.WeakKeyDictionary[Any, None] = weakref.WeakKeyDictionary()  # in their order
+        self._used: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._adopted: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._pending: dict[str, Any] = {}  # the loaded states of those
+        self._is_in_call = False
+        comm.peer.cleanup.enter_context(_observing_uses(comm.peer, self))
+
+    # The state
+
+    def state_dict(self) -> dict[str, Any]:
+        adopted = {name: value for name, value in self._adopted.items() if value not in self._covered}
+        return {**self._pending, **{name: value.state_dict() for name, value in adopted.items()}}
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        self._pending = dict(state)
+
+    def on_register(self, value: Any) -> Any:
+        """Returns the state that was saved for an object before the script registered it, or None."""
+        self._cover(value)
+        return self._pending.pop(self._name(value), None) if self._is_relevant(value) else None
+
+    @property
+    def unclaimed_modules(self) -> list[str]:
+        """The classes of the modules whose loaded state has not found them."""
+        return [name.partition(" ")[0] for name in self._pending if name.partition(" ")[2].isdigit()]
+
+    def forget_modules(self, classes: Collection[str]) -> None:
+        """Drops the loaded states of these ``unclaimed_modules``."""
+        self._pending = {
+            name: state for name, state in self._pending.items() if name.split()[0] not in classes
+        }
+
+    # The script's uses
+
+    def begin_loop(self) -> None:
+        """What an earlier loop has used is in the checkpoints by now, so ``find()`` leaves it out."""
+        self._is_in_loop = True
+        for value in self._used:
+            self._seen.pop(value, None)
+
+    @contextlib.contextmanager
+    def using(self, value: Any) -> Iterator[None]:
+        """Wraps a call of a scheduler or an averaged model. Those of its parts inside it do not count."""
+        was_in_call, self._is_in_call = self._is_in_call, True
+        try:
+            if not was_in_call:
+                self.note_use(value)
+            yield
+        finally:
+            self._is_in_call = was_in_call
+
+    def is_covered(self, value: Any) -> bool:
+        """Returns whether an object is known to be registered."""
+        return value in self._covered
+
+    def is_new(self, value: Any) -> bool:
+        """Returns whether an object is neither registered nor has been used."""
+        return value not in self._used and not self._search(value)
+
+    def note_use(self, value: Any) -> bool:
+        """Returns whether this use has given the object its saved state."""
+        if value in self._covered or value in self._used or not self._is_relevant(value):
+            return False
+        self._seen[value] = None
+        if isinstance(value, LRScheduler) and not hasattr(value, "_last_lr"):  # its constructor is running
+            if self.has_trained:  # it takes the place of the saved one
+                self._pending.pop(self._name(value), None)
+            return False
+        if not self._is_in_loop or self._search(value):
+            return False
+        self._used.add(value)
+        name = self._name(value)
+        state = self._pending.pop(name, None)
+        if state is not None:
+            value.load_state_dict(state)
+            del self._seen[value]
+        with contextlib.suppress(ConfigError):  # it would make every checkpoint fail
+            encode(value.state_dict(), name, {})
+            self._adopted[name] = value
+        return state is not None
+
+    def find(self) -> tuple[str, str] | None:
+        """Returns an unregistered object's description and the name for it, if any has been noticed."""
+        for value in list(self._seen):
+            if not (self._search(value) or isinstance(value, ReduceLROnPlateau)):  # see note_use()
+                return f"the {type(value).__name__}", "ema" if isinstance(value, nn.Module) else "scheduler"
+        # A scheduler that has not been called since joining has only left this mark.
+        marked = [each for each in self._optimizers.updaters if hasattr(each.step, "_wrapped_by_lr_sched")]
+        if marked:
+            parts = (part for value in self._registered for part in _parts(value))
+            scheduled = {id(_optimizer_of(part)) for part in parts if not isinstance(part, Optimizer)}
+            if any(id(optimizer) not in scheduled for optimizer in marked):
+                return "the learning-rate scheduler", "scheduler"
+        return None
+
+    def _search(self, value: Any) -> bool:
+        """Returns whether an object is part of the model or of a registered object."""
+        for owner in self._model, *self._registered:  # a registered object may have gained parts
+            if value not in self._covered:
+                self._cover(owner)
+        return value in self._covered
+
+    def _cover(self, owner: Any) -> None:
+        self._covered.update(part for part in _parts(owner) if isinstance(part, nn.Module | LRScheduler))
+
+    def _is_relevant(self, value: Any) -> bool:
+        optimizer = _optimizer_of(value) if isinstance(value, LRScheduler) else None
+        return self._optimizers.trains_model(optimizer) if optimizer else isinstance(value, nn.Module)
+
+    def _name(self, value: Any) -> str:
+        """A scheduler replaces an earlier one of its class and optimizer. Modules are numbered."""
+        kind = type(value).__name__
+        if not isinstance(value, nn.Module):
+            return f"{kind} of {self._optimizers.key(_optimizer_of(value))}"
+        return f"{kind} {sum(type(other) is type(value) for other in self._adopted.values())}"
+
+
+def _optimizer_of(scheduler: Any) -> Any:
+    """Returns the optimizer that an object refers to, without Accelerate's wrapper, or None."""
+    optimizer = getattr(scheduler, "optimizer", None)
+    if type(optimizer).__module__.startswith("accelerate."):
+        return _optimizer_of(optimizer)
+    return optimizer
+
+
+def _parts(value: Any, depth: int = 4) -> Iterator[Any]:
+    """Yields the modules and schedulers whose state may be part of a registered object's."""
+    if isinstance(value, nn.Module):
+        yield from value.modules()
+        return
+    if isinstance(value, Optimizer | torch.Tensor) or depth == 0:
+        return
+    attributes = getattr(value, "__dict__", {})
+    if "optimizer" in attributes:
+        yield value
+    members = attributes.values()
+    if isinstance(value, list | tuple | Mapping) and len(value) <= _MAX_PARTS:
+        members = [*members, *(value.values() if isinstance(value, Mapping) else value)]
+    for member in members:
+        yield from _parts(member, depth - 1)
+
+
+_by_peer: dict[WorkerHandle | None, UnregisteredObjects] = {}
+_patches = contextlib.ExitStack()
+
+
+@contextlib.contextmanager
+def _observing_uses(peer: WorkerHandle, observer: UnregisteredObjects) -> Iterator[None]:
+    """Simulated peers share one set of patches."""
+    if not _by_peer:
+        for owner, name in _USES:
+            original = vars(owner)[name]
+            _patches.callback(setattr, owner, name, original)
+            setattr(owner, name, _observed(original))
+    _by_peer[peer] = observer
+    try:
+        yield
+    finally:
+        del _by_peer[peer]
+        if not _by_peer:
+            _patches.close()
+
+
+def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(method)
+    def observe_and_call(value: Any, *args: Any, **kwargs: Any) -> Any:
+        observer = None if torch.compiler.is_compiling() else _by_peer.get(WorkerHandle.current())
+        if observer is None or observer.is_covered(value):
+            return method(value, *args, **kwargs)
+        with observer.using(value):
+            return method(value, *args, **kwargs)
+
+    return observe_and_call

@@ -1,0 +1,268 @@
+"""Nothing in a resumed job silently starts over, or silently keeps a value that the script has changed."""
+
+import contextlib
+import copy
+import itertools
+import math
+import warnings
+
+import pytest
+import torch
+from helpers.training import raises, scalar_model
+from launching import launch
+from torch.optim import lr_scheduler
+from torch.optim.swa_utils import AveragedModel
+
+import gossamer
+
+
+@pytest.fixture(autouse=True)
+def working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def accept(monkeypatch):
+    """Returns a function after which jobs have the setting checkpoint.accept_changed_job, or lack it."""
+    return lambda value=True: monkeypatch.setenv("GOSSAMER_CHECKPOINT_ACCEPT_CHANGED_JOB", str(value).lower())
+
+
+def run(function, *args, **kwargs):
+    return launch(function, 1, *args, **kwargs)[0]
+
+
+@contextlib.contextmanager
+def job(model, optimizer, **settings):
+    with (
+        contextlib.suppress(SystemExit),
+        gossamer.join(model, optimizer, **{"out": "out", **settings}) as gossip,
+    ):
+        yield gossip
+
+
+def take_step(gossip, optimizer, stop=None, x=1.0):
+    optimizer.zero_grad()
+    (gossip.model(torch.full((1,), float(x))) - 1).square().sum().backward()
+    optimizer.step()
+    if gossip.step == stop:
+        gossip.request_stop()
+
+
+# Hyperparameters
+
+SCHEDULES = {
+    "none": lambda optimizer, period: None,
+    "cosine": lr_scheduler.CosineAnnealingLR,
+    "sequential": lambda optimizer, period: lr_scheduler.SequentialLR(
+        optimizer,
+        [lr_scheduler.LinearLR(optimizer), lr_scheduler.CosineAnnealingLR(optimizer, period)],
+        [3],
+    ),
+    "one-cycle": lambda optimizer, period: lr_scheduler.OneCycleLR(
+        optimizer, optimizer.defaults["lr"], total_steps=period
+    ),
+}
+
+
+def scheduled(kind, lr=0.01, period=20, decay=0.1, stop=None, order="before", out="out"):
+    """Returns the learning rate and the weight decay of each step."""
+    model, values = scalar_model(), []
+    optimizer = torch.optim.SGD(model.parameters(), lr=lr, weight_decay=decay, momentum=0.9)
+    if order == "before":
+        scheduler = SCHEDULES[kind](optimizer, period)
+    with job(model, optimizer, out=out) as gossip:
+        if order == "after":
+            gossip.resume("checkpoints")
+            scheduler = SCHEDULES[kind](optimizer, period)
+        if scheduler:
+            gossip.register_state(scheduler=scheduler)
+        for _ in gossip.steps(15):
+            values += [optimizer.param_groups[0][name] for name in ("lr", "weight_decay")]
+            take_step(gossip, optimizer, stop)
+            if scheduler:
+                scheduler.step()
+    return values
+
+
+@pytest.mark.parametrize(
+    ("kind", "order", "change", "words"),
+    [
+        ("none", "before", {"lr": 0.02}, "lr of SGD is 0.02 here, but 0.01 in the checkpoint"),
+        ("cosine", "before", {"decay": 0.2}, "weight_decay of SGD is 0.2 here"),
+        ("cosine", "before", {"period": 30}, "T_max of CosineAnnealingLR is 30 here, but 20"),
+        ("cosine", "after", {"lr": 0.02, "period": 30}, "T_max"),
+        ("sequential", "before", {"lr": 0.02, "period": 30}, "CosineAnnealingLR.T_max"),
+        ("sequential", "after", {"lr": 0.02}, "lr of SGD"),
+        ("one-cycle", "before", {"lr": 0.02, "period": 30}, "total_steps"),
+    ],
+)
+def test_changed_hyperparameter_is_refused_until_it_is_accepted(kind, order, change, words, accept):
+    expected = run(scheduled, kind, **change, out=None)
+    run(scheduled, kind, order=order, stop=5)
+    for _ in range(2):  # the refused job has left the checkpoint as it was
+        with raises("ConfigError", words, "checkpoint.accept_changed_job"):
+            run(scheduled, kind, order=order, **change)
+    accept()
+    assert run(scheduled, kind, order=order, **change, stop=9) == pytest.approx(expected[10:18])
+    accept(False)
+    assert run(scheduled, kind, order=order, **change) == pytest.approx(expected[18:])
+
+
+def test_script_that_assigns_its_rate_is_not_refused():
+    def train(lr, stop=None):
+        model, rates = scalar_model(), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=lr)
+        with job(model, optimizer) as gossip:
+            for step in gossip.steps(6):
+                optimizer.param_groups[0]["lr"] = lr / (step + 1)
+                take_step(gossip, optimizer, stop)
+                rates.append(optimizer.param_groups[0]["lr"])
+        return rates
+
+    run(train, 0.03, stop=3)
+    assert run(train, 0.04) == [0.04 / 4, 0.04 / 5, 0.04 / 6]  # the first of them is the saved rate
+
+
+# The code between loops
+
+
+def phases(stop=None, second_lr=0.02, leaves_first=False, saves=False, out="out"):
+    """The second phase has a new head and a new optimizer, which the script does not attach."""
+    model = scalar_model()
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
+    with job(model, optimizer, algorithm="d-psgd", out=out) as gossip:
+        for step in gossip.steps(100 if leaves_first else 4):
+            take_step(gossip, optimizer, stop)
+            if step == 3 and leaves_first:
+                break
+        model.load_state_dict({"weight": torch.zeros(1, 1)})
+        if saves:
+            gossip.save(f"{out}/checkpoints")
+        optimizer = torch.optim.SGD(model.parameters(), lr=second_lr, momentum=0.9)
+        for _ in gossip.steps(12):
+            take_step(gossip, optimizer, stop)
+    return model.weight.item()
+
+
+@pytest.mark.parametrize(
+    ("options", "stops"), [({}, [2, 4, 7, 9]), ({"leaves_first": True}, [7]), ({"saves": True}, [7, 9])]
+)
+def test_second_phase_keeps_its_progress(options, stops):
+    for stop in stops:
+        run(phases, stop, **options)
+    assert run(phases, **options) == run(phases, **options, out="whole")
+
+
+def test_rate_that_the_script_sets_between_loops_applies():
+    def train(second_lr, stop=None):
+        model, rates = scalar_model(), []
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        with job(model, optimizer) as gossip:
+            for total in 2, 8:
+                for _ in gossip.steps(total):
+                    rates.append(optimizer.param_groups[0]["lr"])
+                    take_step(gossip, optimizer, stop)
+                    optimizer.param_groups[0]["lr"] /= 2
+                optimizer.param_groups[0]["lr"] = second_lr
+        return rates
+
+    run(train, 0.04, stop=4)
+    assert run(train, 0.04, stop=5) == [0.01]
+    assert run(train, 0.08, stop=6) == [0.08]
+    assert run(train, 0.08) == [0.04, 0.02]
+
+
+# Data that starts over
+
+
+def cycle(period, stop=None, follows_step=False):
+    model, seen = scalar_model(), []
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    batches = itertools.cycle(range(period))
+    with job(model, optimizer) as gossip:
+        for step in gossip.steps(12):
+            seen.append(step % period if follows_step else next(batches))
+            take_step(gossip, optimizer, stop, x=seen[-1] / period)
+    return seen
+
+
+def test_data_that_starts_over_is_refused_until_that_is_accepted(accept):
+    run(cycle, 100, stop=8)
+    with raises("ConfigError", "step 8", "epochs()", "register_state()", "checkpoint.accept_changed_job"):
+        run(cycle, 100)
+    accept()
+    assert run(cycle, 100) == [0, 1, 2, 3]
+
+
+@pytest.mark.parametrize(("period", "follows_step"), [(1, False), (4, False), (4, True), (5, True)])
+def test_data_that_would_return_to_its_first_batch_continues(period, follows_step):
+    run(cycle, period, 8, follows_step)
+    assert run(cycle, period, None, follows_step) == [step % period for step in range(8, 12)]
+
+
+# Unregistered objects
+
+
+@pytest.mark.parametrize("settings", [{"out": None}, {"checkpoint": {"every": "never"}}])
+def test_job_without_checkpoints_needs_no_registration(settings):
+    def train():
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        scheduler, ema = lr_scheduler.StepLR(optimizer, 1, 0.5), AveragedModel(model)
+        with warnings.catch_warnings(), job(model, optimizer, **settings) as gossip:
+            warnings.simplefilter("error")
+            for _ in gossip.steps(3):
+                take_step(gossip, optimizer)
+                scheduler.step()
+                ema.update_parameters(model)
+        return scheduler.get_last_lr()
+
+    assert run(train) == [0.01 / 8]
+
+
+def test_one_registered_scheduler_does_not_hide_another():
+    def train():
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        warm_up, decay = lr_scheduler.LinearLR(optimizer), lr_scheduler.StepLR(optimizer, 100)
+        with job(model, optimizer) as gossip:
+            gossip.register_state(decay=decay)
+            for step in gossip.steps(3):
+                assert step == 0
+                take_step(gossip, optimizer)
+                warm_up.step()
+
+    with raises("ConfigError", "the LinearLR is not registered", "register_state(scheduler=scheduler)"):
+        run(train)
+
+
+def own_average(stop=None, registers=False, every=10, fails=False):
+    """Returns the sum of the weights of all steps, which a copy of the model keeps."""
+    model = scalar_model()
+    optimizer, total = torch.optim.SGD(model.parameters(), lr=0.01), copy.deepcopy(model)
+    with job(model, optimizer) as gossip:
+        if registers:
+            gossip.register_state(ema=total)
+        for _ in gossip.steps(20):
+            take_step(gossip, optimizer, stop)
+            total.weight.data += model.weight.data
+            if gossip.step % every == 0:
+                gossip.average_module(total)
+        if fails:
+            raise OSError("the disk is full")
+        gossip.average_module(total)
+    return total.weight.item()
+
+
+def test_copy_that_comes_into_use_late_is_saved_for_its_registration():
+    run(own_average, stop=12)
+    with raises("ConfigError", "register_state(ema=ema)"):
+        run(own_average)
+    assert run(own_average, registers=True) == pytest.approx(sum(1 - 0.98**step for step in range(1, 21)))
+
+
+def test_copy_that_a_requeued_job_has_not_trained_is_not_exported():
+    with raises("the disk is full"):
+        run(own_average, every=math.inf, fails=True)
+    with raises("ConfigError", "untrained", "register_state(ema=ema)"):
+        run(own_average, every=math.inf)

@@ -8,6 +8,7 @@ from typing import Any
 import torch.distributed as dist
 
 from .._core import JOURNAL_NAME, FrameworkJob
+from .._runtime import clean_exit
 from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import CONTINUES, StrPath, logger
 
@@ -22,6 +23,10 @@ class Job:
         latest: Whether that is the framework's idea of the newest checkpoint, such as ``last.ckpt``.
         existing: The framework's checkpoints in the place that this job saves to.
         force: Whether to start over if the run has finished.
+        asks_to_resume: Whether the script has asked to resume without naming a checkpoint.
+
+    Raises:
+        ConfigError: The job has finished, and the script neither extends it nor asks to resume.
 
     Attributes:
         checkpoint: The checkpoint to resume from, or None.
@@ -42,16 +47,30 @@ class Job:
         latest: bool,
         existing: Iterable[StrPath],
         force: bool,
+        asks_to_resume: bool = False,
     ) -> None:
         self._core = FrameworkJob(os.fspath(directory), max(steps, 0), max(epochs, 0))
         self._journal = os.path.abspath(os.path.join(directory, JOURNAL_NAME))
+        self._directory = os.path.abspath(directory)
         self._is_root = _is_root()
         self.saved_step: int | None = None
         self._saved_path = ""
         choice = os.fspath(requested or "")
-        checkpoint, self.complete, warning, self.repeatable, self.resumes = _decide(
-            lambda: self._core.begin(choice, latest, [os.fspath(path) for path in existing], force)
-        )
+
+        def begin() -> Any:
+            start = self._core.begin(choice, latest, [os.fspath(path) for path in existing], force)
+            checkpoint, is_complete = start[:2]
+            if not is_complete:
+                clean_exit.forget_clean_exits(self._directory)
+            elif not (choice or asks_to_resume) and clean_exit.has_job_finished(self._directory):
+                raise ConfigError(
+                    f"the job in {directory} has already finished; load its result from {checkpoint} or ask "
+                    "to resume from there, raise the total to extend it, or start anew with another "
+                    "directory or the setting force=True"
+                )
+            return start
+
+        checkpoint, self.complete, warning, self.repeatable, self.resumes = _decide(begin)
         if self.resumes and not os.path.exists(checkpoint):
             raise ConfigError(
                 f"the job continues from {checkpoint}, which is missing on this host; use a shared file "
@@ -60,6 +79,12 @@ class Job:
         self.checkpoint: str | None = checkpoint or None
         if warning and self._is_root:
             logger.warning("gossamer: %s", warning)
+        if self.complete:  # the code after the loop, such as an export, has yet to succeed
+            self._record_at_exit()
+
+    def _record_at_exit(self) -> None:
+        place = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+        clean_exit.record_at_clean_exit(self._directory, *place)
 
     def check_division(self, division: str, remedy: str) -> None:
         """Collective: raises ConfigError if the checkpoint's data position does not apply to this job."""
@@ -104,6 +129,7 @@ class Job:
         """Call when the loop has ended and its last step is saved."""
         if self._is_root and not self.complete:
             self._core.finish()
+        self._record_at_exit()
 
     def report_stop(self) -> None:
         """Call when the loop has saved after a stop request."""

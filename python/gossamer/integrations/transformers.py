@@ -34,7 +34,7 @@ from ._common import (
     training_passes,
     wrapping,
 )
-from ._dealing import deal, read_as_member, warn_about_split_batches
+from ._dealing import deal, read_as_member, reject_split_batches
 from ._dealt_epochs import DealtEpochs, data_seed, reject_position, save_position, saved_position
 from ._deferred_logs import DeferredLogs, can_defer_logs
 from ._fsdp import saving_from_first_node, shard_within, sharding_group
@@ -90,6 +90,7 @@ class GossipTrainer(Trainer):
         self._member_loader: Any = None  # the training data of a standalone member, unless it is dealt
         self._creates_scheduler = False
         self._saved_position: dict[str, Any] = {}  # of the checkpoint that the latest train() call resumed
+        self._script_values: list[Any] = []  # the hyperparameters before that checkpoint has replaced them
         self._deferred_logs: DeferredLogs | None = None
         if local_metrics not in (False, True, "gather"):
             raise ConfigError(f"local_metrics must be False, True or 'gather', got {local_metrics!r}")
@@ -140,10 +141,11 @@ class GossipTrainer(Trainer):
     def train(self, resume_from_checkpoint: Any = None, trial: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Joins the run, trains, and leaves the averaged (or best) model in ``model``.
 
-        A job that saves checkpoints continues from the newest one in ``output_dir``.
+        A job that saves checkpoints continues from the newest one in ``output_dir``. If that job has
+        finished, it raises ConfigError, unless it is extended or passes ``resume_from_checkpoint``.
         """
         self._job = self._shared = self._balanced = self._dealt = self._deferred_logs = None
-        self._member_loader = None
+        self._member_loader, self._script_values = None, []
         self._creates_scheduler = self.lr_scheduler is None or self._created_lr_scheduler
         self._token_loss = TokenLoss(keeps_steps=self.args.logging_strategy != "no")
         if (
@@ -174,13 +176,14 @@ class GossipTrainer(Trainer):
         directory = Path(args.output_dir or "")
         existing = sorted(directory.glob(f"{PREFIX_CHECKPOINT_DIR}-[0-9]*"))
         last = get_last_checkpoint(directory) if existing else None
+        asks = bool(requested)
         if requested is True:  # the journal knows whether the newest checkpoint is complete
             requested = None if (directory / FrameworkGossip.Job.JOURNAL_NAME).exists() else last
         latest = bool(requested and last and Path(requested).resolve() == Path(last).resolve())
         epochs = 0 if args.max_steps > 0 else args.num_train_epochs
         force = bool(self._gossip_settings.get("force"))
         job = FrameworkGossip.Job(
-            directory, args.max_steps, epochs, requested or None, latest, existing, force
+            directory, args.max_steps, epochs, requested or None, latest, existing, force, asks
         )
         job.repeatable &= not args.save_only_model
         if job.checkpoint and args.save_only_model and not (job.complete or requested):
@@ -429,10 +432,8 @@ class GossipTrainer(Trainer):
             self.gossip.stop_if_requested(self._save_to_stop)
 
     def _load_optimizer_and_scheduler(self, *args: Any, **kwargs: Any) -> None:
-        with FrameworkGossip.reporting_replaced_settings(
-            [self.optimizer, self.lr_scheduler], self.is_world_process_zero()
-        ):
-            super()._load_optimizer_and_scheduler(*args, **kwargs)
+        self._script_values = FrameworkGossip.script_values([self.optimizer, self.lr_scheduler])
+        super()._load_optimizer_and_scheduler(*args, **kwargs)
 
     def _average_reference_model(self) -> None:
         """With ``sync_ref_model``, TRL moves the reference model towards the local model of each peer."""
@@ -627,9 +628,13 @@ class _RunCallback(TrainerCallback):
         if shares_steps:
             gossip.register_state(scheduler_0=objects["lr_scheduler"])
             trainer._token_loss = TokenLoss(keeps_steps=False)  # the peers have no common steps
+        gossip.hyperparameters.declare(
+            trainer._script_values or gossip.script_values([trainer.optimizer, trainer.lr_scheduler])
+        )
         if self._checkpoint:
             resume_job(gossip, self._checkpoint)
             gossip.resume_on_any_mesh(Path(self._checkpoint, PEER_STATE), state.global_step)
+            gossip.hyperparameters.compare()
         if gossip.balanced and state.global_step and not gossip.has_peer_state:
             gossip.continue_at(state.global_step)  # a replayed history of shares names the job's steps
         gossip.set_remaining_steps(state.max_steps - state.global_step)
@@ -664,7 +669,7 @@ class _RunCallback(TrainerCallback):
         """Collective: returns a standalone member's dealt dataset, or None if it reads at its own pace."""
         trainer = self._trainer
         args, state = trainer.args, trainer.state
-        warn_about_split_batches(gossip, trainer.accelerator)
+        reject_split_batches(gossip, trainer.accelerator)
         dealt = deal(gossip, trainer.accelerator, loader, args.gradient_accumulation_steps, data_seed(args))
         if dealt is None:
             used_batches = functools.partial(self._used_batches, gossip)

@@ -103,27 +103,28 @@ Result<FrameworkJob::Start> FrameworkJob::begin(std::string requested, bool late
         directory_));
   const bool foreign = !known && !existing.empty();  // another program has saved here
   const bool several = saved.number > 0;             // the previous job ran several loops here
-  const bool replaceable = foreign || saved.finished || (several && saved.entries.empty());
+  const bool replaceable = saved.finished || (several && saved.entries.empty());
   if (value_of(process_environment(), "GOSSAMER_FORCE") == "1") overwrite = true;
   if (overwrite && replaceable) {
-    GOSSAMER_TRY(remove_earlier_run(saved, existing));
+    GOSSAMER_TRY(remove_earlier_run(saved));
     return start_over(fmt::format(
         "starting over as requested; removing the checkpoints of the earlier run in {}", directory_));
   }
   if (foreign)
     return fail(Errc::invalid_argument,
                 fmt::format("{} has checkpoints of another program; name the one to resume from, choose "
-                            "another directory, or start over with the setting force=True",
+                            "another directory, or remove them",
                             directory_));
   if (several) return several_loops_error(saved, replaceable);
   if (saved.entries.empty()) return start_over("");
   return resume(saved, saved.entries.back());
 }
 
-// Removes the checkpoints at `paths`, and those that the journal lists.
-Result<> FrameworkJob::remove_earlier_run(const Journal& saved, std::vector<std::string> paths) const {
-  for (const Entry& entry : saved.entries) paths.push_back(path_of(entry));
-  for (const std::string& path : paths) {
+// Removes the checkpoints that the journal lists, except those that the script has saved elsewhere.
+Result<> FrameworkJob::remove_earlier_run(const Journal& saved) const {
+  for (const Entry& entry : saved.entries) {
+    if (entry.path.starts_with("../")) continue;
+    const std::string path = path_of(entry);
     std::error_code error;
     std::filesystem::remove_all(path, error);
     if (!error) std::filesystem::remove_all(path + ".gossamer", error);

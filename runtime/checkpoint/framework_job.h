@@ -46,7 +46,7 @@ class FrameworkJob {
   FrameworkJob(const std::string& directory, std::uint64_t steps, double epochs);
 
   // Chooses the checkpoint. `requested` is the script's choice or empty, and `existing` are the framework's
-  // checkpoints in the directory. With `overwrite` or GOSSAMER_FORCE, those of a finished run are removed.
+  // checkpoints in the directory. `overwrite` or GOSSAMER_FORCE removes those that a finished run has saved.
   // `latest` means that `requested` stands for the newest checkpoint, which the journal knows better.
   // Errors: invalid_argument if the job would replace checkpoints, or the newest is beyond the total.
   Result<Start> begin(std::string requested, bool latest, const std::vector<std::string>& existing,
@@ -89,7 +89,7 @@ class FrameworkJob {
   Result<> commit_alone() const;
   std::string journal_path() const { return directory_ + "/" + kJournalName; }
   std::string path_of(const Entry& entry) const { return directory_ + "/" + entry.path; }
-  Result<> remove_earlier_run(const Journal& saved, std::vector<std::string> paths) const;
+  Result<> remove_earlier_run(const Journal& saved) const;
   Failure several_loops_error(const Journal& saved, bool replaceable) const;
   Result<Start> resume(const Journal& saved, const Entry& entry);
 

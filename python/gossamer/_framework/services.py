@@ -1,12 +1,10 @@
 """The part of ``FrameworkGossip`` that an integration needs before it has joined a run, or without one."""
 
-import contextlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeAlias
 
 from .._core import has_foreign_members
 from .._data import dealt, loaders, own_pace, shared_pass
-from .._optim.hyperparameters import reporting_replaced
 from .._runtime import rng, torch_ports
 from .._runtime.peer import CONTINUES, reject_in_simulation
 from .._runtime.versions import check_version
@@ -36,14 +34,6 @@ class FrameworkServices:
     def as_continuation(settings: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the settings for a run that the framework has resumed from a checkpoint of its own."""
         return {**settings, CONTINUES: True}
-
-    @staticmethod
-    def reporting_replaced_settings(
-        owners: Iterable[Any], is_main: bool
-    ) -> contextlib.AbstractContextManager[None]:
-        """Warns if the framework's checkpoint replaces hyperparameters of these optimizers or schedulers."""
-        remedy = "to apply it, load only the checkpoint's weights, and begin a new job in another directory"
-        return reporting_replaced(owners, remedy, is_main)
 
     # Data loaders.
     DealtLoader: TypeAlias = dealt.DealtLoader

@@ -1,10 +1,9 @@
 """Describes the hyperparameters that a script has chosen, to compare them with those of a checkpoint."""
 
 import collections
-import contextlib
 import inspect
 import numbers
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from torch import Tensor
@@ -55,11 +54,6 @@ def copy_values(group: Mapping[str, Any]) -> dict[str, Any]:
             value = value.clone()
         values[key] = value
     return values
-
-
-@contextlib.contextmanager
-def reporting_replaced(owners: Iterable[Any], remedy: str, enabled: bool) -> Iterator[None]:
-    yield  # TEMPORARY
 
 
 def _of_optimizer(optimizer: Optimizer) -> dict[str, str]:

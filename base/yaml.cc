@@ -37,6 +37,49 @@ bool parse_all(std::string_view text, T* value) {
   return error == std::errc() && end == text.data() + text.size();
 }
 
+bool consists_of(std::string_view text, std::string_view characters) {
+  return !text.empty() && text.find_first_not_of(characters) == std::string_view::npos;
+}
+
+bool is_one_of(std::string_view text, std::initializer_list<std::string_view> words) {
+  return std::ranges::find(words, text) != words.end();
+}
+
+YamlType type_of_unquoted(std::string_view text) {
+  if (is_one_of(text, {"true", "True", "TRUE", "false", "False", "FALSE"})) return YamlType::boolean;
+  if (is_one_of(text, {".nan", ".NaN", ".NAN"})) return YamlType::real;
+  if (text.starts_with("0o") && consists_of(text.substr(2), "01234567")) return YamlType::integer;
+  if (text.starts_with("0x") && consists_of(text.substr(2), "0123456789abcdefABCDEF"))
+    return YamlType::integer;
+  if (text.starts_with('+') || text.starts_with('-')) text.remove_prefix(1);
+  if (consists_of(text, "0123456789")) return YamlType::integer;
+  if (is_one_of(text, {".inf", ".Inf", ".INF"})) return YamlType::real;
+  if (text.find_first_of(".0123456789") != 0) return YamlType::text;
+  double ignored = 0;
+  const char* const end = text.data() + text.size();
+  return std::from_chars(text.data(), end, ignored).ptr == end ? YamlType::real : YamlType::text;
+}
+
+std::string_view without_plus(std::string_view number) {
+  return number.substr(number.starts_with('+') ? 1 : 0);
+}
+
+// Returns false for a negative or too large integer. REQUIRES: `text` has that type.
+bool parse_count(std::string_view text, std::uint64_t* value) {
+  if (!text.starts_with("0o") && !text.starts_with("0x")) return parse_all(without_plus(text), value);
+  const int base = text[1] == 'o' ? 8 : 16;
+  return std::from_chars(text.data() + 2, text.data() + text.size(), *value, base).ec == std::errc();
+}
+
+// Returns false unless `text` is a finite number.
+bool parse_number(std::string_view text, YamlType type, double* value) {
+  if (std::uint64_t count = 0; type == YamlType::integer && parse_count(text, &count)) {
+    *value = static_cast<double>(count);
+    return true;
+  }
+  return (type == YamlType::integer || type == YamlType::real) && parse_all(without_plus(text), value);
+}
+
 // Splits "500 ms" into 500 and "ms".
 bool split_unit(std::string_view text, double* value, std::string_view* unit) {
   const auto [end, error] = std::from_chars(text.data(), text.data() + text.size(), *value);
@@ -109,6 +152,10 @@ bool YamlValue::is_scalar() const { return node_ != nullptr && node_->kind == No
 bool YamlValue::is_list() const { return node_ != nullptr && node_->kind == Node::Kind::list; }
 bool YamlValue::is_map() const { return node_ != nullptr && node_->kind == Node::Kind::map; }
 
+YamlType YamlValue::type() const {
+  return is_scalar() && !node_->quoted ? type_of_unquoted(node_->scalar) : YamlType::text;
+}
+
 const std::string* YamlValue::scalar(std::string_view expected) const {
   if (node_ == nullptr) return nullptr;
   if (node_->kind == Node::Kind::scalar) return &node_->scalar;
@@ -129,7 +176,7 @@ std::uint64_t YamlValue::count(CountRange range) const {
   if (from == nullptr) return 0;
   std::uint64_t value = 0;
   std::int64_t negative = 0;
-  if (node_->quoted || !parse_all(*from, &value)) {
+  if (type() != YamlType::integer || !parse_count(*from, &value)) {
     if (!node_->quoted && parse_all(*from, &negative))
       fail(fmt::format("{} is out of range; it must be {}", negative, format_range(range)));
     else
@@ -147,7 +194,7 @@ double YamlValue::number(NumberRange range) const {
   const std::string* from = scalar("a number");
   if (from == nullptr) return 0;
   double value = 0;
-  if (node_->quoted || !parse_all(*from, &value) || !std::isfinite(value))
+  if (!parse_number(*from, type(), &value))
     fail(fmt::format("{} is not a number; {}", yaml_detail::describe(*node_),
                      from->find('/') == from->npos ? "the value must be " + format_range(range)
                                                    : "write a fraction as a decimal, such as 0.333333333"));
@@ -161,9 +208,8 @@ double YamlValue::number(NumberRange range) const {
 bool YamlValue::boolean() const {
   const std::string* from = scalar("true or false");
   if (from == nullptr) return false;
-  if (!node_->quoted && *from == "true") return true;
-  if (node_->quoted || *from != "false")
-    fail(fmt::format("{} is not a boolean; use true or false", yaml_detail::describe(*node_)));
+  if (type() == YamlType::boolean) return from->front() == 't' || from->front() == 'T';
+  fail(fmt::format("{} is not a boolean; use true or false", yaml_detail::describe(*node_)));
   return false;
 }
 
@@ -292,11 +338,20 @@ YamlValue YamlMap::require(std::string_view key, std::string_view remedy) const 
 
 std::vector<std::string> YamlMap::keys() const {
   std::vector<std::string> keys;
-  for (const yaml_detail::Entry& entry : node_->entries) {
-    keys.push_back(entry.key);
-    state_->mark_known(node_, path_, entry.key);
-  }
+  for (const yaml_detail::Entry& entry : node_->entries) keys.push_back(entry.key);
   return keys;
+}
+
+std::vector<std::string> YamlMap::unread_keys() const {
+  const std::vector<std::string>& read = state_->opened[state_->opened_index.at(node_)].keys;
+  std::vector<std::string> unread = keys();
+  std::erase_if(unread, [&](const std::string& key) { return std::ranges::find(read, key) != read.end(); });
+  return unread;
+}
+
+YamlType YamlMap::type_of_key(std::string_view key) const {
+  const auto entry = std::ranges::find(node_->entries, key, &yaml_detail::Entry::key);
+  return entry == node_->entries.end() || entry->quoted ? YamlType::text : type_of_unquoted(key);
 }
 
 std::string YamlMap::text(std::string_view key, std::string fallback) const {
@@ -352,6 +407,10 @@ void YamlMap::inapplicable(std::string_view key, std::string_view owner, std::st
 
 void YamlMap::reject_unknown_keys() const {
   if (!state_->first) state_->first = state_->unknown_key_in(state_->opened[state_->opened_index.at(node_)]);
+}
+
+void YamlMap::reject_keys_except(std::vector<std::string> known) const {
+  if (!state_->first) state_->first = state_->unknown_key_in({node_, path_, std::move(known)});
 }
 
 void YamlMap::fail(std::string message) const { state_->record(*node_, path_, message, false); }
@@ -417,6 +476,9 @@ void YamlDocument::erase(std::string_view path) {
 Result<> YamlDocument::add_base(std::string_view text, std::string origin,
                                 std::span<const std::string_view> excluded) {
   GOSSAMER_TRY_ASSIGN(const Node* const base, yaml_detail::build(*state_, text, std::move(origin), 0, true));
+  if (base->kind != Node::Kind::map)
+    return fail(Errc::invalid_argument, fmt::format("{}: got {}, expected a mapping such as {{key: value}}",
+                                                    state_->where(*base), kind_name(base->kind)));
   if (state_->top->kind == Node::Kind::map) merge_missing(*state_->top, *base, excluded);
   return {};
 }

@@ -29,6 +29,12 @@
 
 namespace gossamer {
 
+// The limit for every kind of YAML file. A network file with all links of 1,000 peers takes half of it.
+inline constexpr std::size_t kYamlBytesMax = std::size_t{64} << 20;
+
+// The type of a scalar in the core schema of YAML 1.2. Quoted scalars are text.
+enum class YamlType : std::uint8_t { text, boolean, integer, real };
+
 // Bounds are inclusive by default.
 struct NumberRange {
   double min = -std::numeric_limits<double>::infinity();
@@ -66,8 +72,9 @@ class YamlValue {
   bool is_scalar() const;
   bool is_list() const;
   bool is_map() const;
+  YamlType type() const;  // text, unless this is a scalar of another type
 
-  std::string text() const;
+  std::string text() const;  // a scalar of any type, as it is written
   std::uint64_t count(CountRange range = {}) const;
   double number(NumberRange range = {}) const;
   bool boolean() const;
@@ -111,8 +118,10 @@ class YamlMap {
   // Records an error, followed by `remedy`, if the key is absent.
   YamlValue require(std::string_view key, std::string_view remedy = "") const;
 
-  // Returns all keys in file order and marks them as known. For mappings with user-defined keys.
+  // These do not mark keys as known. The lists are in file order.
   std::vector<std::string> keys() const;
+  std::vector<std::string> unread_keys() const;
+  YamlType type_of_key(std::string_view key) const;
 
   std::string text(std::string_view key, std::string fallback) const;
   std::uint64_t count(std::string_view key, std::uint64_t fallback, CountRange range = {}) const;
@@ -134,6 +143,8 @@ class YamlMap {
   // Records an error now for a key that no getter has accessed. finish() would prefer later errors, even if
   // they only follow from the misspelled key.
   void reject_unknown_keys() const;
+  // Likewise for a key that is not one of `known`.
+  void reject_keys_except(std::vector<std::string> known) const;
 
   void fail(std::string message) const;  // records an error at this mapping
   const std::string& path() const { return path_; }
@@ -151,7 +162,8 @@ class YamlMap {
 
 class YamlDocument {
  public:
-  // `origin` is the file name used in error messages. Empty input yields an empty mapping.
+  // `origin` is the file name used in error messages. Empty input yields an empty mapping. Read a file with
+  // read_text_file(path, kYamlBytesMax).
   static Result<YamlDocument> parse(std::string_view text, std::string origin);
   YamlDocument(YamlDocument&&) noexcept;
   YamlDocument& operator=(YamlDocument&&) noexcept;

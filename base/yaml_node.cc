@@ -16,6 +16,9 @@
 namespace gossamer {
 namespace yaml_detail {
 
+// Text that is copied from a web page has them. YAML takes them for a part of a word.
+constexpr std::string_view kNoBreakSpace = "\u00a0";
+
 const Node* Node::find(std::string_view key) const {
   for (const Entry& entry : entries)
     if (entry.key == key) return entry.value;
@@ -86,6 +89,8 @@ std::optional<Error> State::unknown_key_in(const Opened& map) const {
     // YAML reads {name:a} as the key `name:a` without a value.
     if (entry.value->kind == Node::Kind::null && entry.key.find(':') != std::string::npos)
       remedy = "add a space after the colon";
+    if (entry.key.find(kNoBreakSpace) != std::string::npos)
+      remedy = "replace its no-break spaces with spaces";
     return Error{Errc::invalid_argument, fmt::format("{}: {}: unknown key; {}", at, path, remedy)};
   }
   return std::nullopt;
@@ -128,9 +133,10 @@ struct ParseError {
 
 // Maximum number of nodes created by alias expansion. Nested aliases in a small file could otherwise exhaust
 // memory.
-constexpr std::size_t kMaxAliasNodes = 200'000;
+constexpr std::size_t kMaxAliasNodes = 2'000'000;
 constexpr std::size_t kMaxAliasBytes = std::size_t{64} << 20;  // in their keys and values
 constexpr std::size_t kMaxYamlDepth = 64;                      // readers recurse over the nodes
+constexpr std::size_t kMaxYamlKeys = 10'000;  // per mapping, whose keys are searched linearly
 
 class Builder final : public YAML::EventHandler {
  public:
@@ -154,7 +160,7 @@ class Builder final : public YAML::EventHandler {
                 const std::string& value) override {
     if (tag != "?" && tag != "!" && !tag.empty()) reject_tag(mark, tag);
     if (awaits_key()) {
-      take_key(mark, value);
+      take_key(mark, value, tag == "!");
       return;
     }
     Node* node = add(mark, anchor, Node::Kind::scalar);
@@ -189,8 +195,10 @@ class Builder final : public YAML::EventHandler {
     return !levels_.empty() && levels_.back().node->kind == Node::Kind::map && levels_.back().awaits_key;
   }
 
-  void take_key(const YAML::Mark& mark, const std::string& key) {
+  void take_key(const YAML::Mark& mark, const std::string& key, bool quoted) {
     Level& level = levels_.back();
+    if (level.node->entries.size() == kMaxYamlKeys)
+      throw ParseError{mark, fmt::format("a mapping may have at most {} keys", kMaxYamlKeys)};
     for (const Entry& entry : level.node->entries) {
       if (entry.key != key) continue;
       throw ParseError{mark, marks_ ? fmt::format("duplicate key `{}` (first defined on line {}); remove one",
@@ -200,6 +208,7 @@ class Builder final : public YAML::EventHandler {
     if (key == "<<")
       throw ParseError{mark, "merge keys (<<) are not part of YAML 1.2; list the keys explicitly"};
     level.node->entries.push_back({.key = key,
+                                   .quoted = quoted,
                                    .line = marks_ ? mark.line + 1 : 0,
                                    .column = marks_ ? mark.column + 1 : 0,
                                    .origin = origin_});
@@ -225,7 +234,9 @@ class Builder final : public YAML::EventHandler {
     copied_bytes_ += from.scalar.size();
     for (const Entry& entry : from.entries) copied_bytes_ += entry.key.size();
     if (++copies_ > kMaxAliasNodes || copied_bytes_ > kMaxAliasBytes)
-      throw ParseError{mark, "the document is too large after alias expansion; use fewer aliases"};
+      throw ParseError{mark, fmt::format("the document is too large after alias expansion; its aliases may "
+                                         "stand for at most {} values and {} MiB",
+                                         kMaxAliasNodes, kMaxAliasBytes >> 20)};
     Node* node = make(mark, from.kind);
     node->scalar = from.scalar;
     node->quoted = from.quoted;
@@ -290,15 +301,20 @@ class Builder final : public YAML::EventHandler {
   std::map<YAML::anchor_t, std::pair<Node*, bool>> anchors_;  // (node, fully parsed)
 };
 
+// yaml-cpp reports such a line as an illegal value or entry, or as the end of a mapping.
+bool is_indented_with_tab(std::string_view text, const YAML::Mark& mark) {
+  if (mark.is_null()) return false;
+  for (int line = 0; line < mark.line; ++line)
+    text.remove_prefix(std::min(text.find('\n'), text.size() - 1) + 1);
+  return text.find('\t') < text.find_first_not_of(" \t-");
+}
+
 }  // namespace
 
 Result<Node*> build(State& state, std::string_view text, std::string origin, std::uint32_t layer,
                     bool is_file) {
   const auto index = static_cast<std::uint32_t>(state.origins.size());
   state.origins.push_back(std::move(origin));
-  if (text.find('\0') != std::string_view::npos)
-    return fail(Errc::invalid_argument,
-                fmt::format("{}: not a text file (contains a NUL byte)", state.origins[index]));
   const auto rejected = [&](const YAML::Mark& mark, const std::string& message) {
     const bool known = is_file && !mark.is_null();
     return fail(
@@ -315,7 +331,17 @@ Result<Node*> build(State& state, std::string_view text, std::string origin, std
   } catch (const ParseError& rejection) {
     return rejected(rejection.mark, rejection.message);
   } catch (const YAML::Exception& error) {
-    return rejected(error.mark, fmt::format("invalid YAML: {}", error.msg));
+    if (is_indented_with_tab(text, error.mark))
+      return rejected(error.mark, "invalid YAML: the line is indented with a tab; use spaces");
+    std::string message = fmt::format("invalid YAML: {}", error.msg);
+    if (const std::size_t space = text.find(kNoBreakSpace); space != std::string_view::npos)
+      message += fmt::format("; line {} has a no-break space, which is not a space in YAML",
+                             1 + std::ranges::count(text.substr(0, space), '\n'));
+    return rejected(error.mark, message);
+  } catch (const std::bad_alloc&) {
+    state.nodes.clear();
+    return fail(Errc::unsupported,
+                fmt::format("{}: out of memory; the file has too many values", state.origins[index]));
   }
   Node* top = builder.top();
   if (top == nullptr) top = state.make(Node::Kind::null, index, layer);

@@ -18,6 +18,7 @@ struct Node;
 
 struct Entry {
   std::string key;
+  bool quoted = false;
   std::int32_t line = 0, column = 0;  // position of the key; 0 if not from a file
   std::uint32_t origin = 0;
   Node* value = nullptr;

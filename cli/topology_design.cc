@@ -8,6 +8,7 @@
 
 #include "base/file.h"
 #include "base/text.h"
+#include "base/text_file.h"
 #include "cli/commands.h"
 #include "cli/topology_design.h"
 #include "runtime/config/presets.h"
@@ -161,7 +162,7 @@ Argument PredictedRun::set_argument() {
 Result<RunConfig> PredictedRun::load(std::size_t peers) const {
   const Overrides overrides{.sets = sets, .peers = peers, .external_loop = true, .either_loop = true};
   if (config.empty()) return parse_run_config("", "the settings", overrides);
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(config));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_text_file(config, kYamlBytesMax));
   return parse_run_config(text, config, overrides);
 }
 

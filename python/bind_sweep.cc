@@ -5,12 +5,13 @@
 #include <boost/math/distributions/students_t.hpp>
 
 #include "base/text.h"
+#include "base/text_file.h"
 #include "base/yaml.h"
 #include "python/binding.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/shorthands.h"
-#include "simulator/simulation.h"
+#include "simulator/lockstep/lockstep.h"
 #include "trainer/tasks.h"
 
 namespace gossamer {
@@ -19,17 +20,39 @@ namespace {
 using Sets = std::vector<std::pair<std::string, std::string>>;
 using Row = std::map<std::string, double>;
 
-nb::object yaml_to_python(const YamlValue& value) {
-  if (value.is_scalar()) return nb::cast(value.text());
+nb::object scalar_to_python(std::string text, YamlType type) {
+  switch (type) {
+    case YamlType::text: break;
+    case YamlType::boolean: return nb::bool_(text.front() == 't' || text.front() == 'T');
+    case YamlType::integer: {
+      const int base = text.starts_with("0o") || text.starts_with("0x") ? 0 : 10;  // 0 reads the prefix
+      return nb::module_::import_("builtins").attr("int")(text, base);
+    }
+    case YamlType::real:
+      if (text.find_first_of("nN") != std::string::npos) std::erase(text, '.');  // .inf and .nan
+      return nb::float_(nb::cast(text));
+  }
+  return nb::cast(text);
+}
+
+// With `as_text`, or below one of the keys `text_keys` of this value, scalars stay as they are written.
+nb::object yaml_to_python(const YamlValue& value, bool as_text,
+                          const std::vector<std::string>& text_keys = {}) {
+  if (value.is_scalar()) return scalar_to_python(value.text(), as_text ? YamlType::text : value.type());
   if (value.is_list()) {
     nb::list items;
-    for (const YamlValue& item : value.items()) items.append(yaml_to_python(item));
+    for (const YamlValue& item : value.items()) items.append(yaml_to_python(item, as_text));
     return items;
   }
   if (!value.is_map()) return nb::none();
+  const YamlMap map = value.map();
   nb::dict entries;
-  for (const std::string& key : value.map().keys())
-    entries[key.c_str()] = yaml_to_python(value.map().find(key));
+  for (const std::string& key : map.keys()) {
+    const nb::object name = scalar_to_python(key, map.type_of_key(key));
+    if (entries.contains(name))
+      map.find(key).fail("has the same value as an earlier key; remove one, or quote it");
+    entries[name] = yaml_to_python(map.find(key), as_text || std::ranges::count(text_keys, key) > 0);
+  }
   return entries;
 }
 
@@ -165,7 +188,7 @@ Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfi
   constexpr std::uint64_t kNever = 1'000'000'000'000;
   setup.run.report.evaluate_every_epochs = 0;
   setup.run.report.interval_steps = out.empty() ? kNever : config.run.trainer.steps / points;
-  GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate(setup));
+  GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate_fastest_way(setup));
   return std::pair(to_rows(outcome), outcome.error ? outcome.error->message : "");
 }
 
@@ -252,10 +275,21 @@ void bind_sweep(nb::module_& module) {
   module.def(
       "parse_yaml",
       [](const std::string& text, const std::string& origin) {
-        return read_yaml(text, origin, yaml_to_python);
+        return read_yaml(text, origin, [](const YamlValue& top) { return yaml_to_python(top, false); });
       },
       "text"_a, "origin"_a, nb::sig("def parse_yaml(text: str, origin: str) -> typing.Any"),
-      "Returns nested dicts and lists of strings.");
+      "Returns nested dicts and lists, whose keys and values have the types of YAML 1.2.");
+  module.def(
+      "read_yaml",
+      [](const std::string& path, const std::vector<std::string>& text_keys) {
+        Result<std::string> text = read_text_file(path, kYamlBytesMax);
+        if (!text) text.error().code = Errc::invalid_argument;
+        return read_yaml(value_or_raise(std::move(text)), path,
+                         [&](const YamlValue& top) { return yaml_to_python(top, false, text_keys); });
+      },
+      "path"_a, "text_keys"_a = std::vector<std::string>(),
+      nb::sig("def read_yaml(path: str, text_keys: collections.abc.Sequence[str] = ()) -> typing.Any"),
+      "Like ``parse_yaml()``. The scalars below the top-level keys ``text_keys`` stay as they are written.");
   module.def(
       "parse_bytes",
       [](const std::string& text, const std::string& origin) {

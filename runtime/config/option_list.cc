@@ -140,7 +140,7 @@ ReplayedShares read_replayed_shares(const YamlValue& item, const std::vector<Rep
 
 BalanceOptions read_balance(const YamlValue& value) {
   constexpr std::string_view kModes[] = {"off", "auto"};
-  if (value.is_scalar() && value.text() == "false") return {};  // other YAML parsers read `off` as that
+  if (value.type() == YamlType::boolean && !value.boolean()) return {};  // YAML 1.1 reads `off` as false
   if (!value.is_list()) return {.automatic = value.choice(kModes) == 1};
   BalanceOptions balance;
   const std::vector<YamlValue> items = value.items();

@@ -11,8 +11,8 @@
 #include <utility>
 
 #include "base/check.h"
-#include "base/file.h"
 #include "base/nearest.h"
+#include "base/text_file.h"
 #include "base/yaml.h"
 #include "gossip/algorithms.h"
 #include "gossip/view.h"
@@ -25,6 +25,7 @@
 #include "runtime/config/shorthands.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
+#include "topologies/topology_keys.h"
 
 namespace gossamer {
 
@@ -38,9 +39,10 @@ struct ConfigSources {
 
 namespace {
 
-constexpr std::size_t kFileMax = 16u << 20;
+// A mapping from ranks to their neighbours, which gives both the graph and the peers, has this key.
+constexpr const char* kFirstRankKey = "0";
 // Mutually exclusive ways to specify the graph.
-constexpr const char* kGraphKeys[] = {"file", "family", "edges", "graph", "schedule"};
+constexpr const char* kGraphKeys[] = {"file", "family", "edges", "graph", "schedule", kFirstRankKey};
 
 // Precedence levels for YamlDocument::set(). Higher levels win; the config file shares level 0.
 constexpr std::uint32_t kFromPreset = 0;
@@ -73,8 +75,8 @@ void complete_topology(YamlDocument& document, const ExchangeOptions& preset) {
                         [&](const char* key) { return topology.present() && topology.map().has(key); });
   };
   // The set() calls cannot fail, because `topology` is a mapping or absent.
-  const bool needs_graph = absent({"file", "family", "edges", "graph", "schedule"});
-  const bool needs_peers = absent({"file", "peers"});
+  const bool needs_graph = absent({"file", "family", "edges", "graph", "schedule", kFirstRankKey});
+  const bool needs_peers = absent({"file", "peers", kFirstRankKey});
   if (needs_graph)
     (void)document.set("topology.family", preset.topology.schedule.front().family, origin, kFromPreset);
   if (needs_peers)
@@ -83,8 +85,8 @@ void complete_topology(YamlDocument& document, const ExchangeOptions& preset) {
   if (!absent({"family"})) family = find_family(topology.map().text("family", ""));
 
   // The preset's weight rule applies only to a plain family without weights of its own.
-  const bool is_family =
-      (absent({"file"}) || family != nullptr) && absent({"edges", "graph", "schedule", "matcha"});
+  const bool is_family = (absent({"file"}) || family != nullptr) &&
+                         absent({"edges", "graph", "schedule", "matcha", kFirstRankKey});
   const bool has_weights = (family != nullptr && family->own_weights) || !absent({"weights"});
   if (preset.topology.weights != WeightRule::standard && is_family && !has_weights)
     (void)document.set("topology.weights", std::string(name(preset.topology.weights)), origin, kFromPreset);
@@ -216,7 +218,7 @@ void drop_unused_graph(const YamlMap& top, RunConfig& run, IneffectiveKeys& inef
       (run.topology.schedule == complete || run.topology.schedule == family_spec("ring", 1).schedule))
     return;
   constexpr std::string_view kOwners[] = {"algorithm", "topology.file"};
-  for (const char* key : {"weights", "family", "edges", "graph", "schedule"})
+  for (const char* key : {"weights", "family", "edges", "graph", "schedule", kFirstRankKey})
     if (const YamlValue value = top.map("topology").find(key);
         value.present() && !is_superseded(value, kOwners, top))
       ineffective.reject_graph(value, run.algorithm);
@@ -378,6 +380,22 @@ ExchangeOptions read_deciding_keys(const YamlMap& top, const Paths& paths, const
   return written;
 }
 
+// Handles the keys of the section `topology` that its graph has not used.
+void check_unread_graph_options(const YamlMap& topology, IneffectiveKeys& ineffective) {
+  std::uint32_t graph_layer = 0;
+  const std::vector<std::string> unread = topology.unread_keys();
+  for (const char* key : kGraphKeys) graph_layer = std::max(graph_layer, topology.find(key).layer());
+  for (const std::string& key : unread) {
+    const YamlValue value = topology.find(key);
+    if (value.layer() < graph_layer)
+      ineffective.drop(value.path());
+    else
+      value.fail(
+          "does not apply to this graph; remove it, or put it next to the `family` or `edges` that it is "
+          "meant for");
+  }
+}
+
 // Applies the algorithm's preset, and reads the graph. The preset completes the graph, which may in turn rule
 // out the algorithm, so this asks the plan twice.
 void read_algorithm_and_graph(YamlDocument& document, const Paths& paths, const GivenKeys& given,
@@ -476,6 +494,7 @@ RunConfig read(YamlDocument& document, const Paths& paths, const ConfigSources& 
   const std::size_t initial_peers = reserve_ranks(document);
   const GivenKeys given = read_given_keys(document.root(), sources);
   read_algorithm_and_graph(document, paths, given, sources.graph, run);
+  check_unread_graph_options(document.root().map("topology"), ineffective);
   if (is_invited_script(overrides)) run.topology.first_spare = initial_peers;
 
   const YamlMap top = document.root();
@@ -525,7 +544,7 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
     has_codec = has_codec || file.root().map("compression").has("codec");
     has_graph =
         has_graph || std::ranges::any_of(kGraphKeys, [&](const char* key) { return topology.has(key); });
-    has_peers = has_peers || topology.has("peers") || topology.has("file");
+    has_peers = has_peers || topology.has("peers") || topology.has("file") || topology.has(kFirstRankKey);
     has_length = has_length || std::ranges::any_of(kLengths, [&](std::string_view key) {
                    return file.root().map("trainer").has(leaf_of(key));
                  });
@@ -536,7 +555,7 @@ Result<> add_bases(std::string_view text, const std::string& origin, YamlDocumen
       first.fail("base files are circular or nested more than 8 levels deep");
       return {};
     }
-    auto base = read_file(from, kFileMax);
+    auto base = read_text_file(from, kYamlBytesMax);
     if (!base) {
       first.fail(base.error().message, base.error().code);
       return {};
@@ -733,7 +752,7 @@ std::string Paths::resolve(const YamlValue& value) const {
 }
 
 Result<RunConfig> load_run_config(const std::string& path, const Overrides& overrides) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, read_file(path, kFileMax));
+  GOSSAMER_TRY_ASSIGN(const std::string text, read_text_file(path, kYamlBytesMax));
   return load_from({.text = text, .origin = path, .overrides = overrides, .needs_data_files = true});
 }
 
@@ -766,7 +785,8 @@ Result<ChangedConfig> reload_with_graph(const RunConfig& run, const TopologySpec
 }
 
 Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& overrides) {
-  GOSSAMER_TRY_ASSIGN(const std::string text, path.empty() ? std::string() : read_file(path, kFileMax));
+  GOSSAMER_TRY_ASSIGN(const std::string text,
+                      path.empty() ? std::string() : read_text_file(path, kYamlBytesMax));
   GOSSAMER_TRY_ASSIGN(
       const YamlDocument document,
       merge_sources(text, path, overrides, overrides.environment.value_or(process_environment())));
@@ -775,7 +795,7 @@ Result<bool> leaves_graph_to_preset(const std::string& path, const Overrides& ov
 
 Result<RunConfig> load_launch_settings(const std::string& path, const Overrides& overrides) {
   GOSSAMER_TRY_ASSIGN(const std::string text,
-                      path.empty() ? Result<std::string>("") : read_file(path, kFileMax));
+                      path.empty() ? Result<std::string>("") : read_text_file(path, kYamlBytesMax));
   const Environment environment = overrides.environment ? *overrides.environment : process_environment();
   GOSSAMER_TRY_ASSIGN(const YamlDocument document, merge_sources(text, path, overrides, environment));
   const YamlMap top = document.root();
@@ -795,14 +815,15 @@ Result<RunConfig> load_launch_settings(const std::string& path, const Overrides&
 Result<> check_values(const OverrideLayer& layer) {
   GOSSAMER_TRY_ASSIGN(YamlDocument document, YamlDocument::parse("", layer.origin));
   for (const auto& [key, value] : layer.sets) GOSSAMER_TRY(document.set(key, value, layer.origin));
+  const YamlMap topology = document.root().map("topology");
+  reject_misspelled_topology_keys(topology);
+  if (TopologySpec listed; topology.find("peers").is_list()) read_peer_list(topology.find("peers"), &listed);
+  accept(document.root().find("topology"));
   RunConfig run;
   for (const Option& option : options_of(run)) {
     const YamlValue value = value_at(document.root(), option.key);
     if (!value.present()) continue;
-    if (option.value.set)
-      option.value.set(value, {});
-    else
-      accept(value);
+    if (option.value.set) option.value.set(value, {});
     if (option.key != "topology.family" || find_family(value.text()) != nullptr) continue;
     std::vector<std::string> names;
     for (const Family& family : families()) names.emplace_back(family.name);

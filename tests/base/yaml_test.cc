@@ -173,7 +173,6 @@ TEST(Yaml, SyntaxErrorsIncludePosition) {
   EXPECT_EQ(rejection("a: 1\n\tb: 2\n").rfind("run.yaml:2:", 0), 0u) << rejection("a: 1\n\tb: 2\n");
   EXPECT_EQ(rejection("a: *nothing\n").rfind("run.yaml:1:4: invalid YAML: ", 0), 0u)
       << rejection("a: *nothing\n");
-  EXPECT_EQ(rejection(std::string_view("a: \0", 4)), "run.yaml: not a text file (contains a NUL byte)");
 }
 
 TEST(Yaml, RejectsDuplicateKeysAndUnsupportedSyntax) {
@@ -271,7 +270,16 @@ TEST(Yaml, CopiesValueBetweenDocuments) {
   EXPECT_EQ(map.duration("wait", {}), std::chrono::milliseconds(10));
   EXPECT_EQ(map.find("list").yaml(), "[[1, x], {y: null}]");
   EXPECT_EQ(map.keys(), (std::vector<std::string>{"text", "number", "word", "wait", "list"}));
-  EXPECT_EQ(message(to.finish()), "no error") << "keys() must mark all keys as known";
+  EXPECT_EQ(message(to.finish()), "no error");
+}
+
+TEST(Yaml, ListingKeysDoesNotAcceptThem) {
+  auto document = parsed("family: ring\ndireted: true\n");
+  const YamlMap top = document.root();
+  EXPECT_EQ(top.keys().size(), 2u);
+  top.text("family", "");
+  EXPECT_EQ(top.unread_keys(), std::vector<std::string>{"direted"});
+  EXPECT_EQ(message(document.finish()), "run.yaml:2:1: direted: unknown key; known: family");
 }
 
 TEST(Yaml, ParsesBitAndByteRates) {

@@ -3,11 +3,10 @@
 import difflib
 import json
 import os
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence, Set
 from typing import Any
 
-from .._core import Network
+from .._core import Network, config_keys
 from .errors import ConfigError
 
 
@@ -23,6 +22,17 @@ def check_names(names: Iterable[Any], known: Collection[Any], origin: str) -> No
         if name not in known:
             hint = suggest(name, known) or f"choose from: {', '.join(map(str, known))}"
             raise ConfigError(f"{origin}: unknown name `{name}`; {hint}")
+
+
+def check_setting_names(names: Iterable[str]) -> None:
+    """Raises ``ConfigError`` if one of ``names`` is neither a config key nor a section."""
+    keys = config_keys()
+    for name in names:
+        if not any(f"{key}.".startswith(f"{name}.") for key in keys):
+            known = {*keys, *(key.partition(".")[0] for key in keys)}
+            raise ConfigError(
+                f"{name}: unknown key; {suggest(name, known) or '`gossamer keys` lists the keys'}"
+            )
 
 
 def check_count(value: Any, origin: str, minimum: int = 1) -> int:
@@ -66,23 +76,12 @@ def to_json(value: Any) -> Any:
     )
 
 
-def typed(value: Any, text_keys: Collection[str] = ()) -> Any:
-    """Converts the numbers and booleans in the result of ``parse_yaml()``, except under ``text_keys``."""
-    if isinstance(value, dict):
-        return {key: item if key in text_keys else typed(item, text_keys) for key, item in value.items()}
-    if isinstance(value, list):
-        return [typed(item, text_keys) for item in value]
-    if isinstance(value, str) and re.fullmatch(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d+)?", value):
-        return int(value) if value.lstrip("+-").isdigit() else float(value)
-    return {"true": True, "false": False}.get(value, value)
-
-
 def load_network(network: Any, faults: Any = None) -> Network:
     """Reads the settings of the simulator. Each is a path, a mapping or None."""
 
     def source(value: Any) -> tuple[bool, str]:
         if isinstance(value, str | os.PathLike):
             return True, os.fspath(value)
-        return False, json.dumps(dict(value or {}), default=to_json)
+        return False, json.dumps(dict(value or {}), default=to_json, ensure_ascii=False)
 
     return Network.load(source(network), source(faults))

@@ -358,8 +358,13 @@ Result<> reject_foreign_files(const std::string& directory, std::size_t peers) {
   std::error_code ignored;
   if (fs::exists(fs::path(directory) / kRunConfig, ignored) && !has_held_run(directory))
     return foreign_file_error(fs::path(directory) / kRunConfig);
-  const std::vector<std::string> results = existing_results(directory, recorded_peers(directory));
-  const std::set<std::string> own(results.begin(), results.end());
+  const std::size_t recorded = recorded_peers(directory);
+  const std::vector<std::string> results = existing_results(directory, recorded);
+  std::set<std::string> own(results.begin(), results.end());
+  own.insert({kLabelsFile, kContinuableFile});  // nobody else uses these names
+  // Without a shared file system, the launcher's host may have its peers' models, but no records.
+  if (recorded == 0 && has_held_run(directory))
+    for (PeerId peer = 0; peer < peers; ++peer) own.insert(model_file_name(peer));
   for (const std::string& name : existing_results(directory, peers))
     if (!own.contains(name)) return foreign_file_error(fs::path(directory) / name);
   return {};

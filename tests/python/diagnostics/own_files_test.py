@@ -100,6 +100,15 @@ def test_file_with_the_name_of_a_result_is_not_replaced(cli, name, flags):
     assert_kept([name])
 
 
+def test_host_that_has_only_local_models_can_start_over(cli):
+    assert cli("run", "--set", "checkpoint.every=never").returncode == 0
+    for path in Path("out").iterdir():
+        if path.is_file() and path.name not in ("run.yaml", "model-1.safetensors"):
+            path.unlink()
+    done = cli("run", "--force")
+    assert done.returncode == 0, done.stderr
+
+
 def test_hostfile_is_not_taken_for_the_saved_hosts(cli):
     write(["hosts"], "localhost:2\n")
     assert "would replace out/hosts" in cli("run").stderr

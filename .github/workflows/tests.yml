@@ -26,6 +26,8 @@ jobs:
       TEST_HOST_LACKS: nvcc datasets cgroup-v1
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
+        with:
+          fetch-depth: 0  # tools/tidy_new.py finds the new files in the history
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/cache@0057852bfaa89a56745cba8c7296529d2fc39830  # v4.3.0
         with:

@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from .._checks.privacy import is_private
 from .._comm.deferred_sums import DeferredSums
 from .._comm.hosts import shares_rank_with_siblings
 from .._comm.node import ddp_wrappers
@@ -31,6 +32,7 @@ from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import JobValue, StrPath, job_facts, reject_in_simulation
 from .._state.rank_state import RankFile
 from .._training.ddp import DdpGossip
+from .hyperparameters import FrameworkHyperparameters, script_values
 from .services import FrameworkServices
 
 _SHARDING = "sharding"  # a file in the directory of the per-peer state, if the model is sharded
@@ -68,9 +70,11 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         wrap_epochs: Lets an integration adapt ``epochs()``. It takes that method and its arguments.
         shard_data: Whether the members have the same data, which must be divided among them.
         asynchronous: Whether the algorithm lets each peer train at its own pace.
+        hyperparameters: Compares the script's with those of the framework's checkpoint.
     """
 
     MAX_JOB_RECORD_BYTES = 2**20  # more than the runtime lets a job declare
+    script_values = staticmethod(script_values)
 
     _keeps_weights = False  # the integration knows whether its framework can save instead
 
@@ -117,11 +121,13 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         self._script_uses_estimates = False
         self._refused_record: str | None = None
         super().__init__(model, arguments)
+        self._comm.expects_node_world = True  # see ``standalone``
         if has_loop:
             self._peer.loss_remedy = (
                 "the steps since the last save_state() are lost; to let healthy peers save them, use "
                 "accelerator.gossip.steps() or epochs(), and add the setting checkpoint_dir"
             )
+        self.hyperparameters = FrameworkHyperparameters(self._state)
         self.shares = self._state.shares
         self.balanced = self.shares.balanced
         with self._comm.guard(recoverable=False):
@@ -176,6 +182,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
             raise ConfigError("this run saves its own checkpoints; add the setting checkpoint_dir")
         if self.step and not self.rejoined:  # the script did not ask to resume, so its setup assumes step 0
             self._state.guard_progress()
+        self._steps.first_batches.is_done = True  # the integration positions a member's data
         rng.branch(self._data_seed())
         self._initial_ranks = [] if self.rejoined else self.all_gather(self.rank)
 
@@ -208,7 +215,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         if self._refused_record:  # a framework that saves on an exception still has that job's weights
             return self._refused_record
         fields = zip(_JOB_RECORD_FIELDS, self._peer.progress.describe_job(), strict=True)
-        return json.dumps(dict(fields), indent=1)
+        return json.dumps(dict(fields, hyperparameters=self.hyperparameters.record()), indent=1)
 
     def resume_job(self, record: str | None, checkpoint: StrPath) -> None:
         """Call when the framework has loaded a checkpoint. After the first step, that is no resume.
@@ -230,6 +237,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
                     raise ValueError("the record is too large")
                 fields = json.loads(record)
                 facts, unit, total, data = (fields[name] for name in _JOB_RECORD_FIELDS)
+                self.hyperparameters.load(fields.get("hyperparameters", {}))
                 self._peer.progress.resume_job(facts, unit, total, data, source)
             except ConfigError:
                 raise
@@ -258,6 +266,19 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
                 "to the directory that contains it"
             )
         self.resume(checkpoint_dir)
+        self._steps.after_loop = self._refuse_finished_job
+
+    def _refuse_finished_job(self) -> None:
+        """Keeps the code after the loop from running again, because it would overwrite the job's results."""
+        if not self._checkpointer.repeats_finished_job:
+            return
+        step = self.step
+        with self._peer.guard(recoverable=False):
+            self._peer.leave("the job had already finished", unchanged=True)
+        raise ConfigError(
+            f"the job in {self.checkpoint_dir} has already finished, at step {step}; load the model that it "
+            "has saved, raise the total to extend it, or start anew with another checkpoint_dir"
+        )
 
     @property
     def has_resumed(self) -> bool:
@@ -313,6 +334,8 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         next(self._framework_loop)
         self._loop.set_planned_steps(total)
         self.loop_has_ended = not self._loop.continues(self.step, total, "steps")
+        if self.loop_has_ended:
+            self._steps.after_loop()
 
     def set_remaining_steps(self, steps: float) -> None:
         """Tells the status line how many more steps the framework will take. A negative number is unknown."""
@@ -616,7 +639,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         self.require_for_standalone({"checkpoint_dir to resume": not self.standalone})
         missing = self.has_peer_state and self.step == 0
         if missing:  # the framework has chosen this checkpoint, so the output directory's do not apply
-            # The hyperparameters were compared when the framework loaded its own copy of them.
+            # The hyperparameters are compared with the job's record.
             self._state.reports_changes = False
             try:
                 source = self._steps.load(lambda: self._checkpointer.resume(os.fspath(directory)))
@@ -648,8 +671,8 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         return mean
 
     def log_loss(self, loss: Tensor) -> None:
-        """Records the loss for the dashboard and the report, unless it may be divided by an estimate."""
-        if self.active and not self._script_uses_estimates:
+        """Records the loss for the dashboard and the report, unless it is private or may use an estimate."""
+        if self.active and not (self._script_uses_estimates or is_private(self._comm)):
             self.log(loss.detach().mean())
 
     def logger_metrics(self) -> dict[str, float]:

@@ -42,7 +42,7 @@ from .._core import (
     set_topology_function,
 )
 from .errors import RECOVERABLE, ConfigError, Error, PeerLostError, from_core, to_core, use_peer_names
-from .validate import dump_setting
+from .validate import check_setting_names, dump_setting
 
 logger = logging.getLogger("gossamer")
 
@@ -259,6 +259,9 @@ def to_arguments(settings: Mapping[str, Any]) -> list[tuple[str, str]]:
         settings["compression"] = "none"
     elif compression == "auto":
         settings["compression"] = None
+    check_setting_names(
+        key for key, value in settings.items() if value is None
+    )  # the runtime sees the others
     keys = sorted(settings, key=lambda key: key.count("."))  # a section would replace the keys before it
     return [(key, dump_setting(key, settings[key])) for key in keys if settings[key] is not None]
 
@@ -555,12 +558,18 @@ class WorkerHandle:
         ending.export()
         self.leave()
 
-    def leave(self, message: str | None = None) -> None:
-        """Leaves the run normally. Later calls raise an error with ``message``."""
+    def leave(self, message: str | None = None, *, unchanged: bool = False) -> None:
+        """Leaves the run normally. Later calls raise an error with ``message``.
+
+        ``unchanged`` takes the place of ``finish()`` in a job that had already finished.
+        """
         self._begin_leaving()
         self._final_stats = self.stats()
         self._final_plan = self.plan()
-        self.worker.leave()
+        if unchanged:
+            self.worker.leave_unchanged()
+        else:
+            self.worker.leave()
         self._closed_message = message or self._closed_message
         self._close()
         if isinstance(sys.excepthook, _ExceptHook):
@@ -587,6 +596,7 @@ class WorkerHandle:
             if isinstance(error, SystemExit) and not self._is_interrupted:
                 if not error.code:
                     self._report_missing_finish()
+                    self.worker.keep_weights_on_abort()
                     error = SystemExit("the script exited without finish(); call finish() after training")
                 with contextlib.suppress(Error):
                     self.checkpointer.drain()
@@ -634,7 +644,7 @@ class WorkerHandle:
         directory = self.reporter.output_dir
         if directory and not WorkerHandle.simulated:
             logger.error(
-                "the script exited without finish(), so %s has no model; call finish() after training",
+                "the script exited without finish(), so %s has no final model; call finish() after training",
                 directory,
             )
             exit_with_failure_later()

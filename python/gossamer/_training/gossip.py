@@ -6,7 +6,6 @@ import contextlib
 import functools
 import math
 import operator
-import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Concatenate, Literal, ParamSpec, SupportsFloat, TypeVar
@@ -44,7 +43,6 @@ from .._state.replica import ModelReplica
 from .._state.state import Stateful, StatePart, TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction
-from .foreign_collectives import checking_collectives
 from .losses import to_float
 from .steps import StepBoundaries
 
@@ -100,6 +98,25 @@ def _collective(method: Callable[Concatenate[Gossip, _P], _R]) -> Callable[Conca
     return call
 
 
+def _billed(method: Callable[Concatenate[Gossip, _P], _R]) -> Callable[Concatenate[Gossip, _P], _R]:
+    """Adds the cost of a collective to the evaluation in progress, or else to the step that it follows."""
+
+    @functools.wraps(method)
+    def call(self: Gossip, /, *args: _P.args, **kwargs: _P.kwargs) -> _R:
+        if self._peer.evaluating:
+            with self._comm.guard():
+                self._peer.reporter.before_collective()
+            return method(self, *args, **kwargs)
+        result = method(self, *args, **kwargs)
+        if self._comm.run.algorithm == "custom":  # the result may be for the model
+            self._step.script_exchanged()
+        else:
+            self._step.script_communicated()
+        return result
+
+    return call
+
+
 class Gossip:
     """A process's handle on a training run, created by ``join()`` or ``GossipDataParallel``.
 
@@ -151,7 +168,8 @@ class Gossip:
             ``topology``, or all-reduce with more than 32 processes. So are the processes of ``gossamer run
             --nproc-per-node`` and, in an elastic run, each torchrun that has a ``GOSSAMER_RANK``. False makes
             each process a peer, and True always groups them. For DDP or FSDP2 within the node, pass the
-            result of ``gossamer.node_group()``.
+            result of ``gossamer.node_group()``. If ``torch.distributed`` spans only one node of the job, pass
+            either that or True to allow reductions and samplers that cover only this node.
         resizable: The state that the script creates or resizes during training, as names or patterns, such
             as ``["*.history"]``. In a job with an invitation, another member may choose its
             shapes, so list only what no kernel uses unchecked. Any other buffer, optimizer state or
@@ -241,12 +259,7 @@ class Gossip:
             self._broadcasts_in_forward = False
         buffers_with_gradients = broadcast_buffers is not False and not self._broadcasts_in_forward
         comm = Communicator(options, module, node, buffers_with_gradients, groups_hosts)
-        if broadcast_buffers and comm.mixes_models and any(True for _ in module.buffers()):
-            warnings.warn(
-                "broadcast_buffers=True applies only while gradients are all-reduced; under gossip, buffers "
-                "stay local until averaged_model() or finish() averages them. Remove the argument",
-                stacklevel=3,
-            )
+        comm.expects_node_world = bool(node_group)
         self._comm = comm
         self._peer = comm.peer
         self._checkpointer = self._peer.checkpointer
@@ -287,8 +300,6 @@ class Gossip:
             self._start(init_sync)
             if self._keeps_weights:
                 self._keep_weights_on_stop(self.output_dir)
-            if self._peer.worker.balanced():
-                self._peer.cleanup.enter_context(checking_collectives(comm))
 
     def _describe_run(self) -> None:
         """Sets the public attributes that tell the script its place in the run."""
@@ -435,7 +446,7 @@ class Gossip:
                 already run to ``total``. Also if the other members of an elastic job have another ``total``.
         """
         check_count("total", total, minimum=0)
-        return self._steps.watch_loop(self._loop.steps(total))
+        return self._steps.watch_loop(self._loop.steps(total), "steps", total)
 
     def epochs(
         self,
@@ -444,6 +455,7 @@ class Gossip:
         *,
         batches_per_step: int | None = None,
         repeat_epoch: bool = False,
+        allow_uneven: bool = False,
     ) -> Iterator[tuple[int, EpochBatches]]:
         """Like ``steps()``, but iterates over a data loader, starting at the batch where the run left off.
 
@@ -454,10 +466,10 @@ class Gossip:
                     ...  # one training step
                 scheduler.step()
 
-        It calls ``set_epoch()`` on the loader, its samplers and its dataset. Checkpoints include the state of
-        the generators that shuffle it. The code after the inner loop runs once per epoch, and the code before
-        it runs again when a run resumes within the epoch. A resumed epoch may have no batches left. ``break``
-        in the inner loop ends the epoch.
+        It calls ``set_epoch()`` on the loader, its samplers and its dataset, also inside a wrapper such as a
+        prefetcher. Checkpoints include the state of the generators that shuffle it. The code after the inner
+        loop runs once per epoch, and the code before it runs again when a run resumes within the epoch. A
+        resumed epoch may have no batches left. ``break`` in the inner loop ends the epoch.
 
         A loader with ``state_dict()`` and ``load_state_dict()``, such as torchdata's, restores its own
         position. With a ``DistributedSampler``, the rest of an epoch is divided anew if the number of
@@ -480,13 +492,17 @@ class Gossip:
                 mean over the peers; keep dividing each loss by it.
             repeat_epoch: Whether to begin an interrupted epoch again if its remaining samples cannot be
                 found.
+            allow_uneven: Whether the ranks' loaders may differ in length by more than one step and 2 %, so
+                that some ranks train on alone. Pass it on all ranks. Only a new synchronous job with fixed
+                members and without ``balance`` compares them, which is a collective.
 
         Yields:
             The number of completed epochs, and the remaining batches of the next one.
 
         Raises:
             ConfigError: Resuming would skip or repeat samples. It is raised before the first step. Also if
-                the length of a shared dataset or the batch differs from the other peers' or the checkpoint's.
+                the length of a shared dataset or the batch differs from the other peers' or the checkpoint's,
+                if the ranks' loaders differ in length, or if a sampler spans only one machine of the job.
         """
         check_count("total", total, minimum=0)
         if batches_per_step is not None:
@@ -501,8 +517,8 @@ class Gossip:
                 "epochs() would begin with the first batch, because start_at() restores no data position; "
                 "iterate with steps(), and restore the data loader together with the model"
             )
-        loop = self._state.epochs.run(self._loop, loader, total, batches_per_step, repeat_epoch)
-        return self._steps.watch_loop(loop)
+        loop = self._state.epochs.run(self._loop, loader, total, batches_per_step, repeat_epoch, allow_uneven)
+        return self._steps.watch_loop(loop, "epochs", total)
 
     def end_step(self, lr: float) -> None:
         """Takes the place of ``optimizer.step()`` after a hand-written update in ``steps()`` or ``epochs()``.
@@ -585,11 +601,13 @@ class Gossip:
     ) -> Tensor:
         """Clips the gradients by the norm of their average over all processes, as DDP would.
 
-        Use it instead of ``torch.nn.utils.clip_grad_norm_()``, which would see only the local gradient and so
-        suppress the batches that contain rare examples. Call it on all processes, after ``backward()`` and
-        GradScaler's ``unscale_()``. Where gradients are not averaged, the norm is an estimate, and the local
-        gradient may stay above ``max_norm``. Only an unusually large gradient waits for the other peers. To
-        detect one, the call waits for the device unless ``max_norm`` is infinite.
+        With the default and the tuned presets, ``torch.nn.utils.clip_grad_norm_()`` does the same. With an
+        algorithm as published, that function clips the local gradient.
+
+        Call it on all processes, after ``backward()`` and GradScaler's ``unscale_()``. Where gradients are
+        not averaged, the norm is an estimate, and the local gradient may stay above ``max_norm``. Only an
+        unusually large gradient waits for the other peers. To detect one, the call waits for the device
+        unless ``max_norm`` is infinite.
 
         Args:
             max_norm: The largest norm of the averaged gradient. With ``math.inf``, the norm is only measured.
@@ -601,7 +619,8 @@ class Gossip:
             gradient is not.
 
         Raises:
-            ConfigError: The norm type is unsupported, or a parameter is not in the joined model.
+            ConfigError: The norm type is unsupported, a parameter is not in the joined model, or the model
+                trains with Opacus.
         """
         if not hasattr(max_norm, "__float__"):
             raise TypeError(
@@ -699,6 +718,7 @@ class Gossip:
                 block.close()
 
     @_collective
+    @_billed
     def average_module(self, module: nn.Module) -> None:
         """Collective: averages a copy of the model, such as its EMA, over all peers in place.
 
@@ -714,6 +734,7 @@ class Gossip:
         """
         if any(id(parameter) in self._comm.flat.index for parameter in module.parameters()):
             raise ConfigError("average_module() is for copies of the model; use averaged_model() instead")
+        self._steps.before_averaging(module)
         self._replica.average_module(module)
         self._checks.local_model.module_averaged()
 
@@ -727,11 +748,13 @@ class Gossip:
     def _note_collective(self) -> None:
         self._peer.progress.note_collective(ends_epoch=self._state.epochs.ending is not None)
 
+    @_billed
     def barrier(self) -> None:
         """Collective: blocks until all processes have called it."""
         self._before_collective("barrier()")
         self._comm.barrier()
 
+    @_billed
     def broadcast(self, value: Any, src: int = 0) -> Any:
         """Collective: returns the value of rank ``src``. Does not modify ``value``.
 
@@ -758,12 +781,15 @@ class Gossip:
             result = self._comm.substitute_broadcast(value, src)
         return _to_device_of(value, result)
 
+    @_collective
+    @_billed
     def all_gather(self, value: Any) -> list[Any]:
         """Collective: returns every process's value in rank order. Accepts the types of ``broadcast()``."""
-        self._before_collective("all_gather()")
-        return [_to_device_of(value, item) for item in self._comm.all_gather(value, copies=True).values()]
+        values = self._comm.all_gather(value, copies=True, of_script=True).values()
+        return [_to_device_of(value, item) for item in values]
 
     @_collective
+    @_billed
     def all_reduce(self, value: Any, op: Literal["mean", "sum", "min", "max"] = "mean") -> Any:
         """Collective: combines a number or tensor over all processes. Does not modify ``value``.
 
@@ -789,6 +815,7 @@ class Gossip:
     # Custom graphs and mixing rules
 
     @_collective
+    @_billed
     def set_topology(self, topology: Any) -> None:
         """Collective: uses another graph from the next round on.
 
@@ -998,6 +1025,7 @@ class Gossip:
                 "different steps; pass node_group=False, or use exchange()"
             )
 
+    @_billed
     def links(self) -> Links:
         """Collective: measures the latency and throughput between all pairs of peers.
 

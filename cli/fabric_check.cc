@@ -152,7 +152,7 @@ Result<double> time_all_reduce(NodePosition position, int device, DeviceStream& 
 // Machines from one image may have the same name, and the links within a host are not tested.
 void number_equal_host_names(Roster& roster) {
   std::map<std::string, std::map<std::uint64_t, std::size_t>> numbers;  // by name and machine
-  for (Roster::Entry& peer : roster.peers) {
+  for (Roster::Entry& peer : roster.peers.edit()) {
     auto& known = numbers[peer.host];
     const std::size_t number = known.emplace(peer.machine, known.size() + 1).first->second;
     if (number > 1) peer.host += fmt::format("#{}", number);

@@ -79,6 +79,8 @@ void SimControlBus::launch() {
     addresses_[{peer, 1}] = *arrived_[peer];
     queue_.at(arrival(update_wire(peer, peer), {}), [this, peer] { wake_(peer); });
   }
+  launched_ = now_;
+  first_entries_ = entries(now_);
 }
 
 std::optional<Roster> SimControlBus::joined(PeerId peer) {
@@ -110,12 +112,19 @@ Roster SimControlBus::form_run(PeerId peer) {
 
 Roster SimControlBus::roster(PeerId peer, bool started) {
   arrived_[peer].reset();
-  Roster roster{.self = peer, .started = started, .round_trip = round_trip_, .bandwidth = bandwidth_};
-  roster.peers.reserve(now_.size());
-  for (PeerId other = 0; other < now_.size(); ++other)
-    roster.peers.push_back(
-        entry(other, peer_states_[peer].known[other].incarnation, peer_states_[peer].known[other].alive));
-  return roster;
+  const std::vector<State>& known = peer_states_[peer].known;
+  return {.self = peer,
+          .peers = known == launched_ ? first_entries_ : entries(known),
+          .started = started,
+          .round_trip = round_trip_,
+          .bandwidth = bandwidth_};
+}
+
+SharedVector<Roster::Entry> SimControlBus::entries(const std::vector<State>& states) const {
+  SharedVector<Roster::Entry> all;
+  for (PeerId peer = 0; peer < states.size(); ++peer)
+    all.edit().push_back(entry(peer, states[peer].incarnation, states[peer].alive));
+  return all;
 }
 
 Roster::Entry SimControlBus::entry(PeerId peer, Incarnation incarnation, bool alive) const {
@@ -224,8 +233,8 @@ void SimControlBus::admit(PeerId peer) {
       inbox.known = inbox.notified = peer_states_[other].notified;
       break;
     }
-  now_[peer] = {now_[peer].incarnation + 1, true};
-  addresses_[{peer, now_[peer].incarnation}] = *arrived_[peer];
+  now_[peer] = {incarnation(peer) + 1, true};
+  addresses_[{peer, incarnation(peer)}] = *arrived_[peer];
   inbox.known[peer] = inbox.notified[peer] = now_[peer];
   inbox.updates.clear();
   inbox.messages.clear();
@@ -273,7 +282,7 @@ void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
     const Time when = arrival(keeps_wire ? update_wire(update.peer, to) : unkept, after);
     if (when != due) deliver();
     due = when;
-    receivers.emplace_back(to, now_[to].incarnation);
+    receivers.emplace_back(to, incarnation(to));
   }
   deliver();
 }

@@ -100,10 +100,12 @@ class SimControlBus {
 
  private:
   enum class UpdateKind : std::uint8_t { died, left, returned };
-  struct State {
-    Incarnation incarnation = 1;
-    bool alive = true;
-    bool left = false;  // left gracefully
+  struct State {  // packed, because there are two for each pair of peers
+    Incarnation incarnation : 30 = 1;
+    bool alive : 1 = true;
+    bool left : 1 = false;  // left gracefully
+
+    friend bool operator==(const State&, const State&) = default;
   };
   struct MembershipUpdate {
     PeerId peer;
@@ -147,6 +149,7 @@ class SimControlBus {
   bool admits(PeerId peer) const;
   void admit(PeerId peer);
   Roster roster(PeerId peer, bool started);
+  SharedVector<Roster::Entry> entries(const std::vector<State>& states) const;
   Roster::Entry entry(PeerId peer, Incarnation incarnation, bool alive) const;
   void end(const MembershipUpdate& update, Duration after);
   void announce(const MembershipUpdate& update, Duration after);
@@ -174,6 +177,8 @@ class SimControlBus {
   std::vector<std::optional<std::string>> arrived_;                  // addresses of peers waiting to join
   std::vector<std::optional<FormerRun>> former_;                     // of their latest requests
   std::map<std::pair<PeerId, Incarnation>, std::string> addresses_;  // transport addresses
+  std::vector<State> launched_;                                      // the states at the start of the run
+  SharedVector<Roster::Entry> first_entries_;                        // their roster
 };
 
 // The control plane of one incarnation.

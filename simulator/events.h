@@ -4,11 +4,12 @@
 // pure function of its seed, which tests verify by comparing trace hashes.
 #pragma once
 
+#include <algorithm>
 #include <cstdint>
 #include <functional>
 #include <initializer_list>
 #include <limits>
-#include <queue>
+#include <map>
 #include <utility>
 #include <vector>
 
@@ -51,20 +52,19 @@ class EventQueue {
   Time now() const { return now_; }
   // Schedules an event. Times in the past are clamped to now().
   void at(Time when, std::function<void()> what) {
-    queue_.push({when < now_ ? now_ : when, next_++, std::move(what)});
+    queue_[std::max(when, now_)].events.push_back(std::move(what));
   }
 
   bool empty() const { return queue_.empty(); }
   std::uint64_t executed() const { return executed_; }
-  Time next() const { return queue_.top().when; }
+  Time next() const { return queue_.begin()->first; }
 
   // Runs the next event. REQUIRES: not empty.
   void step() {
-    // Moving the callback out of the const top() is safe, because the ordering does not depend on it.
-    Event& top = const_cast<Event&>(queue_.top());
-    const std::function<void()> what = std::move(top.what);
-    now_ = top.when;
-    queue_.pop();
+    now_ = next();
+    Moment& moment = queue_.begin()->second;
+    const std::function<void()> what = std::move(moment.events[moment.executed++]);
+    if (moment.executed == moment.events.size()) queue_.erase(queue_.begin());
     ++executed_;
     what();
   }
@@ -73,19 +73,15 @@ class EventQueue {
   const Trace& trace() const { return trace_; }
 
  private:
-  struct Event {
-    Time when;
-    std::uint64_t sequence = 0;
-    std::function<void()> what;
-    bool operator<(const Event& other) const {
-      return when != other.when ? when > other.when : sequence > other.sequence;
-    }
+  // The events of one time. On a uniform network, those of all peers coincide.
+  struct Moment {
+    std::vector<std::function<void()>> events;
+    std::size_t executed = 0;
   };
 
   Time now_ = kStart;
-  std::uint64_t next_ = 0;
   std::uint64_t executed_ = 0;
-  std::priority_queue<Event> queue_;
+  std::map<Time, Moment> queue_;
   Trace trace_;
 };
 

@@ -33,6 +33,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <functional>
 #include <limits>
 #include <map>
 #include <memory>
@@ -102,6 +103,8 @@ struct ChannelsSetup {
   bool shares_rounds = true;
   // The bytes up to which enlarge_mailbox() lets a mailbox grow. Must be equal on all peers.
   std::size_t mailbox_size_max = 0;
+  // Optional. Lets a peer be registered when it is first used, or says hello. It should call set_peer().
+  std::function<Result<>(PeerId)> register_peer = {};
 };
 
 // A buffer to encode a payload into, owned by the Channels object. Pass it to send() or return_buffer().
@@ -198,8 +201,8 @@ class Channels {
 
   // Connects to a peer and, if `receive` is set, allocates a mailbox for it. Idempotent. Sending becomes
   // possible once the peer has granted a mailbox in return (see has_credit()).
-  // Errors: invalid_argument before set_peer(); peer_gone; unsupported if device memory was requested but the
-  // fabric has no device; any fabric error.
+  // Errors: invalid_argument before set_peer(); those of ChannelsSetup::register_peer; peer_gone; unsupported
+  // if device memory was requested but the fabric has no device; any fabric error.
   Result<> open(PeerId peer, bool receive);
 
   // Whether the pool is too small to give every peer a permanent mailbox.
@@ -251,7 +254,7 @@ class Channels {
   // Returns the arrival's credit, and any zero-copy buffer, to its sender.
   void release(const Arrival& arrival);
 
-  // Drives all channels and appends new events to `events`.
+  // Drives the channels that have work, and appends new events to `events`.
   void poll(TransportEvents* events);
 
   // True if every sent payload has been acknowledged and no acknowledgement is waiting to be sent. Ignores
@@ -286,6 +289,9 @@ class Channels {
   std::uint64_t unacknowledged_bytes(PeerId to, std::uint32_t bucket) const;
 
  private:
+  Result<> register_if_new(PeerId id) const;
+  Time next_deadline(const channel::Peer& peer) const;
+  bool is_idle(const channel::Peer& peer) const;
   void send_pending(channel::Peer& peer);
   void poll_fabric(TransportEvents* events);
   void on_notification(std::span<const std::byte> notification, TransportEvents* events);

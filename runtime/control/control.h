@@ -46,6 +46,7 @@
 #include "base/ids.h"
 #include "base/log.h"
 #include "base/result.h"
+#include "base/shared_vector.h"
 #include "runtime/control/key.h"
 
 namespace gossamer {
@@ -217,9 +218,9 @@ struct Roster {
   };
   // This peer's rank.
   PeerId self = 0;
-  std::vector<Entry> peers;  // indexed by rank
-  bool started = false;      // true if this peer joined a run in progress
-  std::uint64_t id = 0;      // random identifier of the run; equal on all peers
+  SharedVector<Entry> peers;  // indexed by rank; the peers of a simulation share one list
+  bool started = false;       // true if this peer joined a run in progress
+  std::uint64_t id = 0;       // random identifier of the run; equal on all peers
 
   // The next fields are computed once, from the peers that started the run. Peers that join later receive
   // the same values.

@@ -16,10 +16,15 @@ void Barrier::reach(std::uint64_t number) {
   advance();
 }
 
+Barrier::Report& Barrier::report_of(PeerId peer) {
+  reports_.resize(peers_);
+  return reports_[peer];
+}
+
 void Barrier::report() {
   if (!aggregator_ || reached_ == 0) return;
   if (*aggregator_ == self_) {
-    reports_[self_] = {reached_, number_};
+    report_of(self_) = {reached_, number_};
     return;
   }
   wire::BarrierProgress progress;
@@ -46,10 +51,10 @@ void Barrier::set_members(std::optional<PeerId> aggregator, const std::vector<In
 
 Result<> Barrier::receive(PeerId from, std::string_view topic, std::string_view bytes) {
   const auto progress = parse_message<wire::BarrierProgress>(bytes);
-  if (!progress || from >= reports_.size()) return malformed_topic(from, topic);
+  if (!progress || from >= peers_) return malformed_topic(from, topic);
   if (topic == kReached) {
     if (progress->reached() == 0) return malformed_topic(from, topic);
-    reports_[from] = {.reached = progress->reached(), .number = progress->number(), .waits = true};
+    report_of(from) = {.reached = progress->reached(), .number = progress->number(), .waits = true};
   } else if (progress->reached() != 0 || progress->released() == 0) {
     return malformed_topic(from, topic);
   }
@@ -69,8 +74,9 @@ void Barrier::advance() {
   std::uint64_t largest = 0;
   for (PeerId peer = 0; peer < members_.size(); ++peer) {
     if (members_[peer] == 0) continue;
-    all = all && reports_[peer].reached > released_;
-    largest = std::max(largest, reports_[peer].number);
+    const Report& report = report_of(peer);
+    all = all && report.reached > released_;
+    largest = std::max(largest, report.number);
   }
   if (all) {
     ++released_;

@@ -25,7 +25,7 @@ class Barrier {
   static constexpr std::string_view kReached = "reached";    // member to aggregator
   static constexpr std::string_view kReleased = "released";  // aggregator to member
 
-  Barrier(PeerId self, std::size_t peers) : self_(self), reports_(peers) {}
+  Barrier(PeerId self, std::size_t peers) : self_(self), peers_(peers) {}
 
   // Enters the next barrier. REQUIRES: released().
   void reach(std::uint64_t number);
@@ -37,7 +37,9 @@ class Barrier {
   // Call whenever the aggregator or the members may have changed.
   void set_members(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members);
   // Discards the report of a failed peer, so that it does not count for its next incarnation.
-  void forget(PeerId peer) { reports_[peer] = {}; }
+  void forget(PeerId peer) {
+    if (!reports_.empty()) reports_[peer] = {};
+  }
   // Errors: corrupt if the message is malformed.
   Result<> receive(PeerId from, std::string_view topic, std::string_view bytes);
 
@@ -56,11 +58,13 @@ class Barrier {
     bool waits = false;         // the member has not been released yet
   };
 
+  Report& report_of(PeerId peer);
   void report();
   void release(PeerId to);
   void advance();
 
   PeerId self_;
+  std::size_t peers_;
   std::uint64_t reached_ = 0;
   std::uint64_t number_ = 0;
   // Members are at most one barrier apart, so only the last result must be kept.
@@ -68,7 +72,7 @@ class Barrier {
   std::uint64_t result_ = 0;
   std::optional<PeerId> aggregator_;
   std::vector<Incarnation> members_;  // by rank; 0 for non-members
-  std::vector<Report> reports_;       // by rank; used on the aggregator
+  std::vector<Report> reports_;       // by rank; empty unless this peer has acted as the aggregator
   std::vector<Message> messages_;
 };
 

@@ -25,7 +25,7 @@ PeerId Group::rank() const { return peers_.rank(); }
 
 std::size_t Group::size() const { return peers_.size(); }
 
-const std::string& Group::host(PeerId peer) const { return peers_.known().peers[peer].host; }
+const std::string& Group::host(PeerId peer) const { return peers_.known_host(peer); }
 
 std::string_view Group::backend() const { return env_.fabric->name(); }
 
@@ -46,10 +46,7 @@ std::vector<PeerId> Group::members() const {
   return ranks;
 }
 
-std::size_t Group::member_count() const {
-  const auto absent = std::ranges::count(peers_.known().peers, 0u, &PeerTracker::Known::Peer::admitted);
-  return peers_.known().peers.size() - static_cast<std::size_t>(absent);
-}
+std::size_t Group::member_count() const { return peers_.known().members; }
 
 const std::vector<PeerId>& Group::excluded() const { return data_.excluded(); }
 

@@ -62,6 +62,10 @@ std::vector<Event> with_consequences(std::vector<Event> events, const SessionOpt
 Result<> PeerTracker::rendezvous() {
   GOSSAMER_TRY_ASSIGN(
       roster_, env_.control->join(make_session_handshake(env_), [this] { return !check_interrupted(); }));
+  // Only an elastic run edits the roster, also in the background, where its entries must not move.
+  if (is_elastic()) roster_.peers.edit();
+  presence_.reserve(size());
+  initial_.reserve(size());
   barrier_ = Barrier(rank(), size());
   all_reduce_ = ControlAllReduce(
       rank(), [this](PeerId peer, Incarnation incarnation) { return is_alive(peer, incarnation); });
@@ -119,11 +123,15 @@ void PeerTracker::update_known() {
   if (!is_elastic() && known_presence_ == presence_) return;
   known_presence_ = presence_;
   known_.peers.resize(size());
+  known_.members = 0;
+  if (is_elastic()) known_hosts_.resize(size());
   for (PeerId rank = 0; rank < size(); ++rank) {
     const Roster::Entry& peer = roster_.peers[rank];
     Incarnation admitted = 0;
     if (is_member(rank)) admitted = member_incarnations()[rank];
-    known_.peers[rank] = {peer.host, peer.incarnation, admitted, is_alive(rank)};
+    if (admitted != 0) ++known_.members;
+    known_.peers[rank] = {peer.incarnation, admitted, is_alive(rank)};
+    if (is_elastic()) known_hosts_[rank] = peer.host;
   }
 }
 
@@ -308,7 +316,7 @@ Result<> PeerTracker::handle_events(Engine& engine, bool has_events, bool betwee
 }
 
 Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
-  Roster::Entry& peer = roster_.peers[death.rank];
+  const Roster::Entry& peer = roster_.peers[death.rank];
   if (shutting_down_ ||
       (presence_[death.rank] == Presence::aborted && death.incarnation == peer.incarnation)) {
     presence_[death.rank] = Presence::failed;
@@ -320,7 +328,7 @@ Result<> PeerTracker::handle_death(Engine& engine, const Death& death) {
     if (is_elastic()) text += "; it had not finished broadcasting the initial model";
     return fail(Errc::peer_gone, std::move(text));
   }
-  peer.incarnation = death.incarnation;
+  roster_.peers.edit()[death.rank].incarnation = death.incarnation;
   if (death.announced) {
     events_.push_back({Event::Kind::left, death.rank, fmt::format("peer {} has left", death.rank)});
     remove(engine, death.rank, Presence::left);
@@ -336,7 +344,7 @@ void PeerTracker::handle_restart(Engine& engine, const Roster::Entry& peer) {
   if (is_alive(peer.rank)) remove(engine, peer.rank, Presence::left);
   const bool first_time = roster_.peers[peer.rank].pid == 0;
   if (first_time) newcomers_.insert(peer.rank);
-  roster_.peers[peer.rank] = peer;
+  roster_.peers.edit()[peer.rank] = peer;
   presence_[peer.rank] = Presence::alive;
   crashed_.erase(peer.rank);
   events_.push_back({Event::Kind::returned, peer.rank,

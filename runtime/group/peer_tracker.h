@@ -50,7 +50,7 @@ class PeerTracker {
   // Starts the background thread of protocols().
   void start_background();
   // In an elastic run, all methods require this lock of protocols(), except poll(), rank(), size(),
-  // is_elastic() and known().
+  // is_elastic(), known() and known_host().
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const {
     return protocols_.exclude_background();
   }
@@ -64,16 +64,19 @@ class PeerTracker {
   // The run as of the last poll(). It stays consistent with the events that the observer has received.
   struct Known {
     struct Peer {
-      std::string host;
       Incarnation incarnation = 0;
       Incarnation admitted = 0;  // the one that is a member, which may be an earlier one; 0 if none is
       bool alive = false;
     };
     std::vector<Peer> peers;
+    std::size_t members = 0;  // the peers that are admitted
     std::uint32_t view = 0;
     std::optional<PeerId> aggregator;
   };
   const Known& known() const { return known_; }
+  const std::string& known_host(PeerId peer) const {
+    return is_elastic() ? known_hosts_[peer] : roster_.peers[peer].host;
+  }
   // Whether the background thread has seen a later incarnation of `peer` than known() has.
   bool restarted_unnoticed(PeerId peer) const {
     return is_ahead_ && known_.peers[peer].incarnation != roster_.peers[peer].incarnation;
@@ -173,6 +176,7 @@ class PeerTracker {
   bool ended_by_divergence_ = false;
 
   Known known_;                           // only the caller's thread uses it
+  std::vector<std::string> known_hosts_;  // likewise; only those of an elastic run can change
   std::vector<Presence> known_presence_;  // from which `known_` was derived
   bool publishing_ = false;
   bool is_ahead_ = false;

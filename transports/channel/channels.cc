@@ -65,7 +65,13 @@ Result<> Channels::set_peer(PeerId id, std::string address, Incarnation incarnat
   return {};
 }
 
+Result<> Channels::register_if_new(PeerId id) const {
+  if (!setup_.register_peer || id >= setup_.peers || id == setup_.self || peers_->find(id)) return {};
+  return setup_.register_peer(id);
+}
+
 Incarnation Channels::incarnation(PeerId id) const {
+  if (!register_if_new(id)) return 0;
   const channel::Peer* const peer = peers_->find(id);
   return peer ? peer->incarnation : 0;
 }
@@ -92,6 +98,7 @@ std::vector<Outage> Channels::take_outages() { return link_monitor_->take_outage
 bool Channels::has_outages() const { return link_monitor_->has_outages(); }
 
 Result<> Channels::open(PeerId id, bool receive) {
+  GOSSAMER_TRY(register_if_new(id));
   channel::Peer* const peer = peers_->find(id);
   if (!peer)
     return fail(Errc::invalid_argument, fmt::format("peer {} is unknown; call set_peer() first", id));
@@ -116,6 +123,7 @@ std::size_t Channels::payload_size_for(std::size_t message_size) const {
 }
 
 void Channels::enlarge_mailbox(PeerId from, std::size_t payload_size) {
+  if (!register_if_new(from)) return;  // open() reports that
   if (channel::Peer* const peer = peers_->find(from)) mailboxes_->enlarge_mailbox(*peer, payload_size);
 }
 
@@ -177,16 +185,24 @@ void Channels::send_pending(channel::Peer& peer) {
   sender_->send_pending(peer, now);
 }
 
+Time Channels::next_deadline(const channel::Peer& peer) const {
+  if (peer.gone || !peer.link) return channel::kNoDeadline;
+  const Time of_link = link_monitor_->next_deadline(peer);
+  if (peer.link_down()) return of_link;
+  return std::min({of_link, handshake_->next_deadline(peer), mailboxes_->next_deadline(peer),
+                   receiver_->next_deadline(peer), sender_->next_deadline(peer)});
+}
+
 Time Channels::next_deadline() const {
   Time next = channel::kNoDeadline;
-  for (const auto& [id, peer] : *peers_) {
-    if (peer->gone || !peer->link) continue;
-    next = std::min(next, link_monitor_->next_deadline(*peer));
-    if (peer->link_down()) continue;
-    next = std::min({next, handshake_->next_deadline(*peer), mailboxes_->next_deadline(*peer),
-                     receiver_->next_deadline(*peer), sender_->next_deadline(*peer)});
-  }
+  for (const auto& [id, peer] : peers_->active()) next = std::min(next, next_deadline(*peer));
   return next;
+}
+
+// Whether poll() has nothing to do for the peer until a call or a message concerns it.
+bool Channels::is_idle(const channel::Peer& peer) const {
+  return !peer.reconnection && !peer.mailbox.is_too_small() && !peer.pacing.sending_since &&
+         peer.outgoing.unacked.empty() && next_deadline(peer) == channel::kNoDeadline;
 }
 
 void Channels::poll(TransportEvents* events) {
@@ -195,7 +211,7 @@ void Channels::poll(TransportEvents* events) {
   poll_fabric(events);
   if (shares_mailboxes()) mailboxes_->reassign();
   Duration longest_sending{};  // these intervals all end now, so the longest contains the others
-  for (const auto& [id, peer] : *peers_) {
+  for (const auto& [id, peer] : peers_->active()) {
     if (peer->reconnection && !peer->gone) link_monitor_->reconnect(*peer, events);
     if (peer->mailbox.is_too_small() && peer->mailbox.is_wanted && !peer->gone) {
       const Result<> replaced = mailboxes_->replace_small_mailbox(*peer);
@@ -204,6 +220,7 @@ void Channels::poll(TransportEvents* events) {
     longest_sending = std::max(longest_sending, pacer_->count_sending_time(*peer));
     send_pending(*peer);
   }
+  peers_->deactivate_if([this](const channel::Peer& peer) { return is_idle(peer); });
   sending_time_ += longest_sending;
   sender_->take_device_faults(&events->faults);
 }
@@ -293,6 +310,9 @@ void Channels::on_control(const channel::Prefix& prefix, Reader& reader, Transpo
 }
 
 void Channels::on_hello(const channel::Prefix& prefix, Reader& reader, TransportEvents* events) {
+  if (const Result<> registered = register_if_new(prefix.sender); !registered)
+    return environment_->report_fault(prefix.sender, registered.error().code, registered.error().message,
+                                      events);
   channel::Hello hello;
   channel::Peer* const peer = handshake_->check_hello(prefix, reader, &hello, events);
   if (!peer) return;

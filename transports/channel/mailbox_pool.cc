@@ -101,6 +101,7 @@ void MailboxPool::set_active_senders(const std::set<PeerId>& senders) {
     } else if (is_scarce && mailbox.is_granted() && peer->hello.confirmed) {
       mailbox.is_wanted = false;
       mailbox.grant.advance();
+      peers_.activate(*peer);
     }
   }
 }
@@ -117,7 +118,7 @@ void MailboxPool::take_back_if_unused(Peer& peer) {
 }
 
 void MailboxPool::reassign() {
-  for (const auto& [id, peer] : peers_) take_back_if_unused(*peer);
+  for (const auto& [id, peer] : peers_.active()) take_back_if_unused(*peer);
   std::erase_if(awaiting_mailbox_, [&](PeerId id) {
     Peer* const peer = peers_.find(id);
     if (!peer || peer->gone || !peer->link || peer->mailbox.is_granted()) return true;

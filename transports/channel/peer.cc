@@ -23,6 +23,7 @@ Peer& PeerTable::add(PeerId id) {
   peer = std::make_unique<Peer>();
   peer->id = id;
   peer->generation = next_generation_++;
+  activate(*peer);
   return *peer;
 }
 
@@ -30,6 +31,7 @@ void PeerTable::remove(Peer& peer) {
   if (peer.link) links_.erase(peer.link->id());
   peer.remote_mailbox.target.reset();
   peer.link.reset();
+  active_.erase(peer.id);
   peers_.erase(peers_.find(peer.id));
 }
 

@@ -9,6 +9,7 @@
 #include <optional>
 #include <set>
 #include <string>
+#include <utility>
 #include <vector>
 
 #include "transports/channel/environment.h"
@@ -168,6 +169,7 @@ struct Peer {
   bool gone = false;          // it has been reported as lost
   bool departed = false;      // see Channels::stop_reconnecting()
   bool excluded = false;      // see Channels::set_excluded()
+  bool is_active = false;     // see PeerTable
 
   std::unique_ptr<Link> link;  // null before Channels::open()
   bool resettable = false;     // the link is reopened if it breaks
@@ -201,12 +203,17 @@ inline bool may_lose_messages(const Environment& environment, const Peer& peer) 
 void send_ping(const Environment& environment, Peer& peer, std::int64_t time, bool is_reply);
 
 // Owns the peers, and finds them by rank or by link. Iterates over pairs of a rank and a Peer, by rank.
+//
+// On a random graph, a peer has met many others, but only a few have work. A peer is therefore *active* from
+// the time that it is looked up, which precedes every change of it, until deactivate_if() finds it idle.
 class PeerTable {
  public:
   // Return null if there is no such peer.
   Peer* find(PeerId id) const {
     const auto found = peers_.find(id);
-    return found == peers_.end() ? nullptr : found->second.get();
+    if (found == peers_.end()) return nullptr;
+    activate(*found->second);
+    return found->second.get();
   }
   Peer* find_by_link(std::uint32_t link) const;
 
@@ -219,11 +226,26 @@ class PeerTable {
   // Closes all links, which aborts their puts.
   void close_links();
 
+  // Call this after changing a peer that an iteration has yielded.
+  void activate(Peer& peer) const {
+    if (!std::exchange(peer.is_active, true)) active_.emplace(peer.id, &peer);
+  }
+  // Peers may be looked up while this is iterated over.
+  const std::map<PeerId, Peer*>& active() const { return active_; }
+  template <class Predicate>
+  void deactivate_if(const Predicate& is_idle) {
+    std::erase_if(active_, [&](const auto& entry) {
+      entry.second->is_active = !is_idle(*entry.second);
+      return !entry.second->is_active;
+    });
+  }
+
   auto begin() const { return peers_.begin(); }
   auto end() const { return peers_.end(); }
 
  private:
   std::map<PeerId, std::unique_ptr<Peer>> peers_;
+  mutable std::map<PeerId, Peer*> active_;
   std::map<std::uint32_t, PeerId> links_;  // by Link::id()
   std::uint64_t next_generation_ = 1;
 };

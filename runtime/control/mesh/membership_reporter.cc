@@ -55,7 +55,7 @@ Roster MembershipReporter::report_joined(bool started) {
                 .bandwidth = static_cast<double>(members_.network().bandwidth())};
   std::vector<Incarnation> incarnations;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
-    roster.peers.push_back(make_entry(rank));
+    roster.peers.edit().push_back(make_entry(rank));
     incarnations.push_back(members_[rank].incarnation());
   }
   send_window_.open(incarnations);

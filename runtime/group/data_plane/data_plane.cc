@@ -31,13 +31,13 @@ bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
          !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
 }
 
+}  // namespace
+
 // If every round is an exact average, none uses the graph.
 bool follows_schedule(const ExchangeOptions& exchange) {
   const Algorithm& algorithm = *find_algorithm(exchange.algorithm);
   return algorithm.uses_graph && !algorithm.asynchronous && exchange.synchronization.average_every != 1;
 }
-
-}  // namespace
 
 bool is_free_running(const ExchangeOptions& options) {
   const Algorithm* const algorithm = find_algorithm(options.algorithm);
@@ -191,23 +191,27 @@ void DataPlane::create_channels(const Layout& layout, const Roster& roster, cons
                       .memory = stream().kind(),
                       .shares_rounds = exchange.synchronization.mode != Synchronization::async,
                       .mailbox_size_max = mailbox_size_max(exchange)};
-  if (!elastic) setup.reconnect_timeout += std::chrono::seconds(30);  // giving up ends the run
+  if (!elastic) {
+    setup.reconnect_timeout += std::chrono::seconds(30);  // giving up ends the run
+    setup.register_peer = [this, peers = roster.peers](PeerId rank) {
+      return add_peer(peers[rank], peers[rank].incarnation);
+    };
+  }
   if (!exchange.transport.zero_copy) setup.zero_copy_min_bytes = kZeroCopyDisabled;
   transport_ = std::make_unique<Channels>(setup, *env_.fabric, *env_.clock);
 }
 
-// Polling costs time per registered peer, so this registers only those that are needed. A joining peer
-// registers the members when a view admits it.
+// An elastic run registers all members, and a joining peer does so when a view admits it. Fixed members are
+// registered on first use, but the run fails at once if it needs a pair that cannot connect.
 Result<> DataPlane::add_initial_peers(const Roster& roster) {
+  const ExchangeOptions& exchange = options_.exchange;
+  const bool elastic = exchange.membership.mode == MembershipMode::elastic;
+  // A script's messages and the collectives of Overlap::backward route around missing links.
+  const bool avoids_missing_links = is_custom(exchange) || exchange.overlap == Overlap::backward;
+  if (!elastic && (separated_.empty() || avoids_missing_links)) return {};
   std::vector<PeerId> needed(roster.started ? 0 : roster.peers.size());
   std::iota(needed.begin(), needed.end(), PeerId{0});
-  if (options_.exchange.membership.mode != MembershipMode::elastic) {
-    const bool hears_from_all = is_custom(options_.exchange);  // a script may send to any peer
-    if (traits().uses_graph && !hears_from_all) needed = potential_neighbours(*topology_, roster.self);
-    // Overlap::backward uses only collectives, which route around missing links.
-    if (options_.exchange.overlap == Overlap::backward || hears_from_all)
-      std::erase_if(needed, [&](PeerId peer) { return are_separated(self_, roster.peers[peer]); });
-  }
+  if (!elastic && traits().uses_graph) needed = potential_neighbours(*topology_, roster.self);
   for (const PeerId peer : needed)
     if (peer != roster.self && roster.peers[peer].alive)
       GOSSAMER_TRY(add_peer(roster.peers[peer], roster.peers[peer].incarnation));

@@ -32,6 +32,8 @@ namespace gossamer {
 bool is_free_running(const ExchangeOptions& options);
 // Whether the correction of a round is applied at the next exchange.
 bool applies_late(const ExchangeOptions& options);
+// See EngineSetup::follows_schedule.
+bool follows_schedule(const ExchangeOptions& exchange);
 
 // A pointer to the engine that holds its lock.
 class LockedEngine {

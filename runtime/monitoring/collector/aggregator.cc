@@ -160,6 +160,7 @@ std::string uneven_steps_warning(const RunConfig& run, const std::vector<PeerSum
 
 // The counters of a peer cover only its last process, so a rank that has had several needs their accounts.
 void add_times_of_earlier_processes(const Accounts& accounts, RunSummary& summary) {
+  if (accounts.processes.size() == summary.job.machines.size()) return;
   for (PeerSummary& peer : summary.peers) {
     if (std::ranges::count(accounts.processes, peer.peer, &Account::peer) < 2) continue;
     const Account& machine = *std::ranges::find(summary.job.machines, peer.peer, &Account::peer);
@@ -218,6 +219,7 @@ Result<> MetricsAggregator::open_files(RecordWriter::Start start, std::uint64_t 
     const std::string path = out_ + "/" + record_file_name(peer);
     GOSSAMER_TRY_ASSIGN(auto writer, RecordWriter::open(path, start, last));
     writers_.push_back(std::move(writer));
+    if (start == RecordWriter::Start::fresh) continue;
     GOSSAMER_TRY_ASSIGN(auto rows, read_records(path));
     for (IntervalRecord& row : rows) {
       const Counts totals{row.seconds, row.bytes_sent, row.bytes_received};
@@ -397,9 +399,10 @@ void MetricsAggregator::rejoined(PeerId peer) { absent_.erase(peer); }
 
 // Peers report steps in order, so a rejoined peer that has reported a later step has skipped this one. A
 // summary follows the last record of its peer, which may have taken fewer steps than the others.
-bool MetricsAggregator::all_reported(std::uint64_t step) const {
+bool MetricsAggregator::all_reported(std::uint64_t step) {
   const auto records = steps_.find(step);
-  for (PeerId peer = 0; peer < peers_; ++peer) {
+  for (std::size_t checked = 0; checked < peers_; ++checked, awaited_ = (awaited_ + 1) % peers_) {
+    const auto peer = static_cast<PeerId>(awaited_);
     if (absent_.contains(peer) || summaries_.contains(peer) || records->second.contains(peer)) continue;
     const auto last = reported_.find(peer);
     if (last == reported_.end() || last->second < step) return false;
@@ -484,6 +487,7 @@ std::vector<IntervalRecord> MetricsAggregator::take_new_records() {
 }
 
 bool MetricsAggregator::complete() const {
+  if (absent_.size() + summaries_.size() < peers_) return false;
   for (PeerId peer = 0; peer < peers_; ++peer)
     if (!absent_.contains(peer) && !summaries_.contains(peer)) return false;
   return true;

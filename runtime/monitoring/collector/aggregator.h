@@ -102,7 +102,7 @@ class MetricsAggregator {
   std::uint64_t first_covered_step(std::uint64_t counted_from) const;
   void learn_offsets(const IntervalRecord& row);
   void convert_to_totals(IntervalRecord& row);
-  bool all_reported(std::uint64_t step) const;
+  bool all_reported(std::uint64_t step);
   void complete_step(std::uint64_t step);
   void complete_ready_steps();
   void add_async_record(PeerId from, messages::Record record);
@@ -116,6 +116,7 @@ class MetricsAggregator {
   std::string transport_;
   std::size_t peers_;
   std::set<PeerId> absent_;
+  std::size_t awaited_ = 0;  // the peer at which all_reported() has stopped, and begins the next time
   std::map<PeerId, std::uint64_t> reported_;  // each peer's last step
   struct Counts {
     double seconds = 0;

@@ -32,7 +32,7 @@ std::optional<IntervalRecord> PeerTotals::read_counters(std::uint64_t step) cons
                         .step = step,
                         .round = totals.rounds,
                         .epoch = setup_.length.epoch_at(step),
-                        .seconds = counters_.elapsed(),
+                        .seconds = stopped() ? final_seconds_ : counters_.elapsed(),
                         .learning_rate = kUnknown,
                         .samples_per_s = kUnknown,
                         .bytes_sent = totals.bytes_sent + node_counts_.bytes_sent,

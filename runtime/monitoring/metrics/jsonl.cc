@@ -1,8 +1,8 @@
 #include "runtime/monitoring/metrics/jsonl.h"
 
 #include <fcntl.h>
+#include <fmt/compile.h>
 #include <fmt/format.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include <algorithm>
@@ -44,19 +44,25 @@ Result<> truncate_after(const std::string& path, std::uint64_t last) {
 std::string record_file_name(PeerId peer) { return fmt::format("peer-{}.jsonl", peer); }
 
 std::string to_json_line(const IntervalRecord& record) {
-  std::string line = "{";
-  IntervalRecord::each_member(record, [&](const char* key, auto value) {
+  fmt::memory_buffer text;
+  const fmt::appender end(text);
+  text.push_back('{');
+  IntervalRecord::each_member(record, [&](std::string_view key, auto value) {
     const auto real = static_cast<double>(value);
-    line += fmt::format("\"{}\":{},", key,
-                        std::isfinite(real) ? fmt::to_string(value) : real_to_json(real).dump());
+    if (std::isfinite(real))
+      fmt::format_to(end, FMT_COMPILE("\"{}\":{},"), key, value);
+    else
+      fmt::format_to(end, FMT_COMPILE("\"{}\":{},"), key,
+                     std::isnan(real) ? "null" : real_to_json(real).dump());
   });
-  line += "\"staleness\":{";
-  const char* separator = "";
+  fmt::format_to(end, FMT_COMPILE("\"staleness\":{{"));
+  std::string_view separator;
   for (const auto& [peer, rounds] : record.staleness) {
-    line += fmt::format("{}\"{}\":{}", separator, peer, rounds);
+    fmt::format_to(end, FMT_COMPILE("{}\"{}\":{}"), separator, peer, rounds);
     separator = ",";
   }
-  line += "}";
+  text.push_back('}');
+  std::string line = fmt::to_string(text);
   nlohmann::json scalars;
   nlohmann::json earlier;
   for (const auto& [name, value] : record.scalars) scalars[name] = real_to_json(value);
@@ -128,13 +134,16 @@ Result<RecordWriter> RecordWriter::open(const std::string& path, Start start, st
 Result<> RecordWriter::append(const IntervalRecord& record) {
   // An aggregator that was frozen still has records when it wakes up, which its successor has written since.
   // The offset is where this writer's last row ends.
-  struct stat status {};
-  if (::fstat(file_.number(), &status) == 0 && status.st_size > ::lseek(file_.number(), 0, SEEK_CUR)) {
+  const off_t own_end = ::lseek(file_.number(), 0, SEEK_CUR);
+  const off_t before = ::lseek(file_.number(), 0, SEEK_END);
+  if (before > own_end) {
     const auto rows = read_records(path_);
-    if (rows && !rows->empty() && rows->back().step >= record.step) return {};
+    if (rows && !rows->empty() && rows->back().step >= record.step) {
+      ::lseek(file_.number(), own_end, SEEK_SET);
+      return {};
+    }
   }
   const std::string row = to_json_line(record) + "\n";
-  const off_t before = ::lseek(file_.number(), 0, SEEK_END);
   ssize_t wrote = 0;
   do wrote = ::write(file_.number(), row.data(), row.size());
   while (wrote < 0 && errno == EINTR);

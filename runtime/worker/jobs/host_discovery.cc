@@ -93,7 +93,7 @@ Result<> exchange_messages(const ScriptOptions& options, const RunConfig& config
   GOSSAMER_TRY_ASSIGN(Roster roster, discover_processes(session, Layout::flat(parameters), std::move(message),
                                                         options.interrupted));
   discovery.root_prefix = sibling_address(roster.peers.front().endpoint(), "");
-  for (Roster::Entry& entry : roster.peers) discovery.messages.push_back(std::move(entry.transport_address));
+  for (const Roster::Entry& entry : roster.peers) discovery.messages.push_back(entry.transport_address);
   return {};
 }
 

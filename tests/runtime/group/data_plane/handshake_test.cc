@@ -22,8 +22,8 @@ class FabricSelection : public ::testing::Test {
     SessionEnv& env = envs_.emplace_back();
     env.fabric = std::move(fabric);
     env.preferred_fabric = std::move(preferred);
-    roster_.peers.push_back({.rank = static_cast<PeerId>(roster_.peers.size()),
-                             .transport_address = make_session_handshake(env)});
+    roster_.peers.edit().push_back({.rank = static_cast<PeerId>(roster_.peers.size()),
+                                    .transport_address = make_session_handshake(env)});
   }
   void expect_selected(std::string_view backend) {
     for (const Roster::Entry& peer : roster_.peers) {
@@ -65,8 +65,8 @@ TEST(FabricTrial, PeersStartedByHandUseRdmaOnlyIfItConnectsAllHosts) {
         envs[rank].preferred_fabric = make_loopback(hubs[networks[rank] - 'a']).value();
         envs[rank].is_launched = is_launched;
         for (Roster& roster : run.rosters) {
-          roster.peers[rank].machine = std::min<PeerId>(rank, 2);
-          roster.peers[rank].transport_address = make_session_handshake(envs[rank]);
+          roster.peers.edit()[rank].machine = std::min<PeerId>(rank, 2);
+          roster.peers.edit()[rank].transport_address = make_session_handshake(envs[rank]);
         }
       }
       in_parallel(4, [&](std::size_t rank) {

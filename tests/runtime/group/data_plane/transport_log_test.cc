@@ -37,7 +37,7 @@ class TransportLogs : public ::testing::Test {
  protected:
   TransportLogs() {
     log_.add_file_sink(path_);
-    roster_.peers = {{.rank = 0, .host = "a"}, {.rank = 1, .host = "a"}, {.rank = 2, .host = "b"}};
+    roster_.peers.edit() = {{.rank = 0, .host = "a"}, {.rank = 1, .host = "a"}, {.rank = 2, .host = "b"}};
   }
 
   // Returns the lines that an update adds.

@@ -39,9 +39,13 @@ class LoopHistory:
         self._latest: Loop | None = None
         self._has_ended = False  # whether the latest one has reached its total
         self.first_step = 0
-        # The groups at the end of the previous loop and at the start of the latest one, and at its end.
+        self._follows_same = False  # whether the loop before it had the same total
+        # The groups at the start of the first loop, at the end of the previous one and at the start of the
+        # latest one, at the end of that, and in the loaded state.
+        self._at_start: _Groups = {}
         self._gap: tuple[_Groups, _Groups] = {}, {}
         self._at_end: _Groups = {}
+        self._loaded: _Groups = {}
         self._is_behind = False  # the script has yet to reach the loop of the loaded state
         self._is_skipping = False  # it is in one of the loops before that
         self._saved_latest: Loop | None = None
@@ -51,7 +55,8 @@ class LoopHistory:
             "earlier": [[*loop, has_ended] for loop, has_ended in self._earlier.items()],
             "latest": list(self._latest or ()),
             "first_step": self.first_step,
-            "gap": list(self._gap),
+            "follows_same": self._follows_same,
+            "groups": [self._at_start, *self._gap, self._groups()],
         }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
@@ -60,12 +65,13 @@ class LoopHistory:
             return
         self._earlier = {Loop(unit, total): has_ended for unit, total, has_ended in state["earlier"]}
         self._latest = self._saved_latest = Loop(*state["latest"]) if state["latest"] else None
-        self.first_step = state["first_step"]
-        if own:
-            self._gap = state["gap"][0], state["gap"][1]
+        self.first_step, self._follows_same = state["first_step"], state["follows_same"]
+        self._at_start, before, after, self._loaded = state["groups"]
+        self._gap = before, after
 
     def begin(self, loop: Loop) -> bool:
         """Call once the job has resumed. Returns False if it had left this loop for a later one."""
+        self._at_start = self._at_start or self._groups()
         self._is_behind &= not self._state.has_stepped
         self._is_skipping = self._is_behind and loop != self._latest and loop in self._earlier
         if not self._is_behind:
@@ -82,17 +88,44 @@ class LoopHistory:
     def _begin_new(self, loop: Loop) -> None:
         if self._latest is not None and self._latest != loop:
             self._earlier[self._latest] = self._has_ended
-        self._gap = (self._at_end, self._groups()) if self._has_ended else ({}, {})
+        self._gap, self._at_end = (self._at_end, self._groups()), {}
+        self._follows_same = self._latest == loop
         self._latest, self._has_ended, self.first_step = loop, False, self._step()
 
     def end(self, loop: Loop) -> None:
         """Call when a loop has no steps left, or was not begun."""
         if self._is_skipping or self._is_before_saved_state(loop):
-            self._is_behind, self._is_skipping = True, False
-            self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
-            self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
+            self._keep_state()
         else:
             self._has_ended, self._at_end = True, self._groups()
+
+    def leave(self, loop: Loop) -> None:
+        """Call when the script breaks out of the loop that has begun last."""
+        if self._follows_same and loop == self._saved_latest and self._state.has_loaded_only:
+            self._keep_state()  # the saved loop has the same total, but would have taken a step
+        else:
+            self._at_end = self._groups()
+
+    def _keep_state(self) -> None:
+        self._is_behind, self._is_skipping = True, False
+        self._assign(self._replaced_by_setup())
+        self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
+        if self._saved_latest is None:  # without a record, any value that the script sets next applies
+            self._gap = self._groups(), self._groups()
+        self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
+
+    def _replaced_by_setup(self) -> _Groups:
+        """Returns the loaded values that the script may have replaced with those for its first loop."""
+        replaced: _Groups = {}
+        for name, groups in self._groups().items():
+            records = (record.get(name, []) for record in (self._loaded, self._at_start, *self._gap))
+            replaced[name] = []
+            for now, loaded, first, before, after in zip(groups, *records, strict=False):
+                keys = {key for key, value in now.items() if value == first.get(key)}
+                if "initial_lr" not in now and not self._state.changes.accepts:
+                    keys.update(key for key, value in after.items() if value != before.get(key))
+                replaced[name].append({key: loaded[key] for key in keys & loaded.keys()})
+        return replaced
 
     def _is_before_saved_state(self, loop: Loop) -> bool:
         """Recognizes an earlier loop that is not on record, as in an older checkpoint."""

@@ -144,7 +144,7 @@ class OptimizerStates:
         elif name in self.pending:
             raise ConfigError(
                 f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
-                "or call attach(optimizer) before resume()"
+                "or call attach(optimizer) once it exists"
             )
 
 

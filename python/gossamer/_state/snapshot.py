@@ -51,7 +51,10 @@ class KeptState:
     def restore_others(self) -> None:
         """Restores everything but the model."""
         for owner, snapshot in self._others.values():
-            owner.load_state_dict(snapshot.restore())
+            state = snapshot.restore()
+            # An optimizer that has gained parameters has another name, under which it loads its saved state.
+            if not isinstance(owner, Optimizer) or _count_groups(state) in (None, len(owner.param_groups)):
+                owner.load_state_dict(state)
         rng.set_state(self._random, self._gpu)
 
     @contextlib.contextmanager
@@ -64,3 +67,8 @@ class KeptState:
         for optimizer, groups in zip(optimizers, values, strict=True):
             for group, own in zip(optimizer.param_groups, groups, strict=True):
                 group.update(own)
+
+
+def _count_groups(state: Any) -> int | None:
+    """Returns the parameter groups in an optimizer's state dict, if that has PyTorch's form."""
+    return len(state["param_groups"]) if isinstance(state, Mapping) and "param_groups" in state else None

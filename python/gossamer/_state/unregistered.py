@@ -71,12 +71,21 @@ class UnregisteredObjects:
     def on_register(self, value: Any) -> Any:
         """Returns the state that was saved for an object before the script registered it, or None."""
         self._cover(value)
-        return self._pending.pop(self._name(value), None) if self._is_relevant(value) else None
+        if not self._is_relevant(value):
+            return None
+        names = [name for name in self._pending if _kind_in(name) == _kind_in(self._name(value))]
+        return self._pending.pop(min(names)) if names else None
 
-    @property
-    def unclaimed_modules(self) -> list[str]:
-        """The classes of the modules whose loaded state has not found them."""
-        return [name.partition(" ")[0] for name in self._pending if name.partition(" ")[2].isdigit()]
+    def unclaimed_modules(self, before_use: bool = False) -> list[str]:
+        """Returns the classes of the modules whose loaded state has not found them.
+
+        Args:
+            before_use: Leaves out an AveragedModel that will be recognized at its next update.
+        """
+        kinds = [_kind_in(name) for name in self._pending if name != _kind_in(name)]
+        if before_use:
+            kinds = [kind for kind in kinds if not kind.startswith("AveragedModel ") or kinds.count(kind) > 1]
+        return [kind.split()[0] for kind in kinds]
 
     def forget_modules(self, classes: Collection[str]) -> None:
         """Drops the loaded states of these ``unclaimed_modules``."""
@@ -162,11 +171,18 @@ class UnregisteredObjects:
         return self._optimizers.trains_model(optimizer) if optimizer else isinstance(value, nn.Module)
 
     def _name(self, value: Any) -> str:
-        """A scheduler replaces an earlier one of its class and optimizer. Modules are numbered."""
+        """A scheduler replaces an earlier one of its class and optimizer. Modules of a kind are numbered."""
         kind = type(value).__name__
         if not isinstance(value, nn.Module):
             return f"{kind} of {self._optimizers.key(_optimizer_of(value))}"
-        return f"{kind} {sum(type(other) is type(value) for other in self._adopted.values())}"
+        update = getattr(value, "multi_avg_fn", None) or getattr(value, "avg_fn", None)
+        kind = f"{kind} with {getattr(update, '__qualname__', None)}"
+        return f"{kind}#{sum(_kind_in(name) == kind for name in self._adopted)}"
+
+
+def _kind_in(name: str) -> str:
+    """Removes a module's number from its name."""
+    return name.partition("#")[0]
 
 
 def _optimizer_of(scheduler: Any) -> Any:

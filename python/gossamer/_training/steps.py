@@ -133,6 +133,7 @@ class StepBoundaries:
         state.records.update(loops=self._history, first_batches=self.first_batches)
         state.on_undo = loads.mark
         self.after_loop: Callable[[], None] = lambda: None
+        self._watched: object = None  # the latest loop
         self._iterations = 0  # of the latest loop, in this process
         self._has_warned = False  # about an unregistered object
 
@@ -142,7 +143,7 @@ class StepBoundaries:
         The script's own loops have a ``unit`` and a ``total``, by which a resumed job recognizes them.
         """
         name = Loop(unit, int(total))
-        self._iterations = 0
+        self._iterations, self._watched = 0, name
         self._state.unregistered.begin_loop()
         if unit:
             self.loop.continue_run()
@@ -156,6 +157,8 @@ class StepBoundaries:
             # An abandoned loop may be finalized at any time, also during a call of the worker.
             if WorkerHandle.current() is self._peer:
                 with contextlib.suppress(Error, Terminated):
+                    if unit and self._watched is name:
+                        self._history.leave(name)
                     for check in self._checks:
                         check.loop_left()
             raise
@@ -167,7 +170,7 @@ class StepBoundaries:
         if self._state.is_kept and not (self._replica.is_averaged or self.step.state.passes):
             self._state.undo_changes()  # it may save or average the model
         if name == "finish()" and self.loop.has_started:
-            self._require_claimed(self._state.unregistered.unclaimed_modules)
+            self._require_claimed(self._state.unregistered.unclaimed_modules())
         for check in self._checks:
             check.collective_starts()
 
@@ -301,7 +304,7 @@ class StepBoundaries:
         unregistered, run = self._state.unregistered, self._peer.run
         unregistered.has_trained = True
         # A module that the script updates by itself would miss those updates before its next use.
-        self._require_claimed([kind for kind in unregistered.unclaimed_modules if kind != "AveragedModel"])
+        self._require_claimed(unregistered.unclaimed_modules(before_use=True))
         is_resumable = self._is_resumable
         if self._has_warned or not (is_resumable or run.elastic or run.asynchronous):
             return
@@ -328,8 +331,8 @@ class StepBoundaries:
         elif classes:
             raise ConfigError(
                 f"the checkpoint has an averaged copy of the model ({classes[0]}), which this job has not "
-                "restored; call gossip.register_state(ema=ema) before the loop or, to go on without it, set "
-                "checkpoint.accept_changed_job"
+                "restored; call gossip.register_state(ema=ema) before the loop, with several in the order of "
+                "their first use, or to go on without it, set checkpoint.accept_changed_job"
             )
 
     def before_averaging(self, module: nn.Module) -> None:

@@ -789,7 +789,7 @@ def test_resume_requires_attached_optimizer(tmp_path):
     with join(model) as gossip:
         gossip.resume(tmp_path)
         before = flat(model)
-        with raises("AdamW has saved state", "attach(optimizer) before resume()"):
+        with raises("AdamW has saved state", "attach(optimizer) once it exists"):
             train(model, adamw(model), 1)
         assert_identical(flat(model), before)
 

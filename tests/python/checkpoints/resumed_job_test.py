@@ -11,7 +11,7 @@ import torch
 from helpers.training import raises, scalar_model
 from launching import launch
 from torch.optim import lr_scheduler
-from torch.optim.swa_utils import AveragedModel
+from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import gossamer
 
@@ -172,6 +172,34 @@ def test_rate_that_the_script_sets_between_loops_applies():
     assert run(train, 0.08) == [0.04, 0.02]
 
 
+def stages(kind, stop=None, first_lr=0.05, out="out"):
+    model = torch.nn.Sequential(scalar_model(0.5), scalar_model(0.5))
+    optimizer = torch.optim.SGD(model[1].parameters(), lr=0.1, momentum=0.5)
+    with job(model, optimizer, out=out) as gossip:
+        gossip.resume(f"{out}/checkpoints")
+        for total, lr in (4, first_lr), (8, 0.01), (12, 0.002):
+            optimizer.param_groups[0]["lr"] = lr
+            if (kind, total) == ("unfreezes", 8):
+                optimizer.add_param_group({"params": model[0].parameters(), "lr": 0.03})
+            if kind == "breaks":
+                model[1].weight.data *= 0.5 if total > 4 else 1
+            for step in gossip.steps(12 if kind == "breaks" else total):
+                if step >= total:
+                    break
+                model.zero_grad()
+                take_step(gossip, optimizer, stop)
+    return [layer.weight.item() for layer in model]
+
+
+@pytest.mark.parametrize(
+    ("kind", "first_lr"), [("rates", 0.05), ("rates", 0.07), ("unfreezes", 0.05), ("breaks", 0.05)]
+)
+def test_stages_that_set_up_their_optimizer_resume_in_the_right_one(kind, first_lr):
+    run(stages, kind, 6)
+    run(stages, kind, 10, first_lr)
+    assert run(stages, kind, None, first_lr) == run(stages, kind, out="whole")
+
+
 # Data that starts over
 
 
@@ -266,3 +294,28 @@ def test_copy_that_a_requeued_job_has_not_trained_is_not_exported():
         run(own_average, every=math.inf, fails=True)
     with raises("ConfigError", "untrained", "register_state(ema=ema)"):
         run(own_average, every=math.inf)
+
+
+@pytest.mark.parametrize("are_alike", [False, True])
+def test_late_averages_keep_their_own_states(are_alike):
+    def train(stop=None, registers=False, out="out"):
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        rare = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.5) if are_alike else None)
+        frequent = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(0.9))
+        with job(model, optimizer, out=out) as gossip:
+            if registers:
+                gossip.register_state(rare=rare, frequent=frequent)
+            for step in gossip.steps(20):
+                take_step(gossip, optimizer, stop)
+                if step >= 7 and step % 4 == 3:
+                    rare.update_parameters(model)
+                if step >= 8:
+                    frequent.update_parameters(model)
+        return rare.module.weight.item(), frequent.module.weight.item()
+
+    run(train, stop=13)
+    if are_alike:
+        with raises("ConfigError", "in the order of their first use"):
+            run(train)
+    assert run(train, registers=are_alike) == run(train, out="whole")

@@ -19,7 +19,7 @@
 #include "runtime/monitoring/metrics/summary.h"
 #include "runtime/monitoring/report/table.h"
 #include "simulator/consensus.h"
-#include "simulator/simulation.h"
+#include "simulator/lockstep/lockstep.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer {
@@ -83,7 +83,8 @@ Result<int> simulate_training(const SimulateFlags& flags, const RunConfig& run) 
     GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(flags.out));
     GOSSAMER_TRY(prepare_directory(lock, run, false, flags.force));
   }
-  GOSSAMER_TRY_ASSIGN(const auto outcome, sim::simulate(setup));
+  fmt::print(stderr, "gossamer: {}\n", sim::describe_fastest_way(setup));
+  GOSSAMER_TRY_ASSIGN(const auto outcome, sim::simulate_fastest_way(setup));
   if (!flags.out.empty()) fmt::print(stderr, "gossamer: results in {}\n", flags.out);
   const auto steps = std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::steps).steps;
   const auto rounds = std::ranges::max(outcome.peers, {}, &sim::PeerOutcome::rounds).rounds;
@@ -119,7 +120,7 @@ Command simulate_command() {
   const auto flags = std::make_shared<SimulateFlags>();
   flags->overrides.simulated = true;
   return {.name = "simulate",
-          .help = "Simulate a run in virtual time, on one thread, over a modelled network",
+          .help = "Simulate a run in virtual time, over a modelled network",
           .arguments = with_overrides(
               flags->overrides,
               {{"CONFIG", &flags->run, "Config file or topology file"},
@@ -140,6 +141,7 @@ Command simulate_command() {
                 .value = &flags->rounds,
                 .help = "With --consensus: number of rounds; default 20",
                 .type = "N",
+                .max = 1'000'000,
                 .needs = "--consensus"},
                {.name = "--dimension",
                 .value = &flags->dimension,

@@ -52,7 +52,8 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
   for (std::size_t slot = slots; slot > 0; --slot) free_slots_.push_back(slot - 1);
   if (setup.follows_schedule && bucket == 0) edge_opener_.emplace(views_, traits_.hops, channels);
   if (setup.follows_schedule && setup.trainer_waits && setup.max_open_rounds == 1)
-    pacer_.emplace(clock, channels);
+    pacer_.emplace(clock, RoundPacer::Links{std::bind_front(&Channels::is_sending_to, &channels),
+                                            std::bind_front(&Channels::round_trip, &channels)});
 }
 
 // --- Membership ---

@@ -6,9 +6,9 @@ namespace gossamer {
 
 void RoundPacer::observe() {
   deadline_.reset();
-  const auto is_on_its_way = [this](PeerId to) { return channels_.is_sending_to(to); };
   for (SentRound& sent : recent_)
-    if (!sent.ended && std::ranges::none_of(sent.receivers, is_on_its_way)) sent.ended = clock_.now();
+    if (!sent.ended && std::ranges::none_of(sent.receivers, std::cref(links_.is_sending_to)))
+      sent.ended = clock_.now();
 }
 
 bool RoundPacer::holds(Round round, PeerId to) {
@@ -46,7 +46,7 @@ RoundPacer::Times RoundPacer::estimate() const {
   for (const SentRound& sent : recent_) {
     if (sent.ended) shortest_round = std::min(shortest_round, *sent.ended - sent.began);
     for (const PeerId to : sent.receivers) {
-      const Duration round_trip = channels_.round_trip(to);
+      const Duration round_trip = links_.round_trip(to);
       if (round_trip > Duration::zero()) shortest_round_trip = std::min(shortest_round_trip, round_trip);
     }
   }

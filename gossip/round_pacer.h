@@ -13,20 +13,27 @@
 #pragma once
 
 #include <deque>
+#include <functional>
 #include <optional>
 #include <set>
 #include <span>
+#include <utility>
 
 #include "base/clock.h"
 #include "base/ids.h"
-#include "transports/channel.h"
 
 namespace gossamer {
 
 class RoundPacer {
  public:
-  // The references must outlive this object.
-  RoundPacer(const Clock& clock, const Channels& channels) : clock_(clock), channels_(channels) {}
+  // The methods of Channels (transports/channel.h) with these names.
+  struct Links {
+    std::function<bool(PeerId to)> is_sending_to;
+    std::function<Duration(PeerId to)> round_trip;
+  };
+
+  // `clock` must outlive this object.
+  RoundPacer(const Clock& clock, Links links) : clock_(clock), links_(std::move(links)) {}
 
   // Notes which rounds have arrived. Call it after each Channels::poll().
   void observe();
@@ -56,7 +63,7 @@ class RoundPacer {
   Times estimate() const;
 
   const Clock& clock_;
-  const Channels& channels_;
+  const Links links_;
   std::deque<SentRound> recent_;  // the oldest first
   std::optional<Time> deadline_;
 };

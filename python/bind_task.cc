@@ -1,6 +1,7 @@
 // Binds the built-in trainer with a PyTorch task. gossamer/_experiments/task_model.py is the other side.
 #include <fmt/format.h>
 
+#include <cstring>
 #include <numeric>
 
 #include "base/file.h"
@@ -11,7 +12,7 @@
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
-#include "simulator/simulation.h"
+#include "simulator/lockstep/lockstep.h"
 #include "trainer/peer_process.h"
 #include "trainer/tasks.h"
 #include "trainer/torch_task.h"
@@ -25,38 +26,64 @@ nb::bytearray to_bytearray(std::span<const T> values) {
   return nb::bytearray(values.data(), values.size_bytes());
 }
 
+using WeightMatrix = nb::ndarray<float, nb::ndim<2>, nb::c_contig, nb::device::cpu>;
+
+// The weights and the gradients of one call of TorchModel::compute_gradients(), which Python copies a few
+// peers at a time. Different threads may copy different peers. It is empty after that call.
+struct GradientBatch {
+  std::span<GradientRequest* const> requests;
+
+  std::span<GradientRequest* const> rows_of(std::size_t first, const WeightMatrix& matrix) const {
+    if (first + matrix.shape(0) > requests.size() || matrix.shape(1) != requests.front()->model.size())
+      throw nb::index_error("the matrix does not match these peers");
+    return requests.subspan(first, matrix.shape(0));
+  }
+  void read_weights(std::size_t first, const WeightMatrix& matrix) const {
+    float* row = matrix.data();
+    for (const GradientRequest* request : rows_of(first, matrix)) {
+      std::memcpy(row, request->model.data(), request->model.size_bytes());
+      row += request->model.size();
+    }
+  }
+  void write_gradients(std::size_t first, const WeightMatrix& matrix) const {
+    const float* row = matrix.data();
+    for (GradientRequest* request : rows_of(first, matrix)) {
+      std::memcpy(request->gradient.data(), row, request->gradient.size_bytes());
+      row += request->gradient.size();
+    }
+  }
+};
+
 // Calls the methods of a TaskModel. Create and destroy it with the GIL.
 class PythonTorchModel final : public TorchModel {
  public:
   explicit PythonTorchModel(nb::object model) : model_(std::move(model)) {}
 
   Result<> compute_gradients(std::span<GradientRequest* const> requests) override {
-    return call_python([&] {
-      using Matrix = nb::ndarray<float, nb::ndim<2>, nb::c_contig, nb::device::cpu>;
-      const auto workspace = nb::cast<Matrix>(model_.attr("workspace")(requests.size()), /*convert=*/false);
-      GOSSAMER_CHECK(workspace.size() == requests.size() * layout.size(), "the workspace has the wrong size");
-      std::vector<std::byte> buffers;
-      std::vector<std::int64_t> rows;
-      float* values = workspace.data();
-      for (const GradientRequest* request : requests) {
-        values = std::ranges::copy(request->model, values).out;
-        buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
-        rows.insert(rows.end(), request->rows.begin(), request->rows.end());
-      }
-
+    std::vector<std::byte> buffers;
+    std::vector<std::int64_t> rows;
+    std::vector<std::uint64_t> seeds;
+    for (const GradientRequest* request : requests) {
+      buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
+      rows.insert(rows.end(), request->rows.begin(), request->rows.end());
+      seeds.push_back(request->seed);
+    }
+    const auto batch = std::make_shared<GradientBatch>(GradientBatch{requests});
+    const Result<> status = call_python([&] {
       const nb::bytearray updated = to_bytearray<std::byte>(buffers);
-      const auto losses = nb::cast<std::vector<double>>(model_.attr("compute_gradients")(
-          requests.size(), updated, to_bytearray<std::int64_t>(rows), requests.front()->seed));
+      const auto losses = nb::cast<std::vector<double>>(
+          model_.attr("compute_gradients")(batch, updated, to_bytearray<std::int64_t>(rows), seeds));
 
       const auto* const new_buffers = reinterpret_cast<const std::byte*>(updated.c_str());
       for (std::size_t i = 0; i < requests.size(); ++i) {
         GradientRequest& request = *requests[i];
-        std::copy_n(workspace.data() + i * layout.size(), layout.size(), request.gradient.begin());
         std::copy_n(new_buffers + i * request.buffers.size(), request.buffers.size(),
                     request.buffers.begin());
         request.loss = losses.at(i);
       }
     });
+    batch->requests = {};
+    return status;
   }
 
   Result<Evaluation> evaluate(const EvaluationRequest& request) override {
@@ -93,6 +120,11 @@ void bind_torch_model(nb::module_& module) {
       .value("BUFFER", Kind::buffer)
       .value("TEMPORARY_BUFFER", Kind::temporary_buffer)
       .value("FROZEN", Kind::frozen);
+  using WithoutGil = nb::call_guard<nb::gil_scoped_release>;
+  nb::class_<GradientBatch>(module, "GradientBatch", "Each matrix has a row for each peer from ``first`` on.")
+      .def("read_weights", &GradientBatch::read_weights, "first"_a, "matrix"_a.noconvert(), WithoutGil())
+      .def("write_gradients", &GradientBatch::write_gradients, "first"_a, "matrix"_a.noconvert(),
+           WithoutGil());
   nb::class_<TorchModel>(module, "TorchModel", "See trainer/torch_task.h.")
       .def_static(
           "create",
@@ -152,13 +184,13 @@ Result<TaskConfig> load_task_config(const std::string& file,
 
 Result<> prepare_task_output(const TaskConfig& config, const std::string& out, bool force) {
   GOSSAMER_TRY_ASSIGN(const DirectoryLock lock, DirectoryLock::take(out));
-  // Only for its error message. Without the summary, a finished run would look unfinished.
-  if (!force) GOSSAMER_TRY(clear_results(lock, /*force=*/false, "force=True"));
-  return prepare_directory(lock, config.run, /*resume=*/false, /*force=*/true);
+  GOSSAMER_TRY(prepare_output(lock, config.run.topology.peers, force, "force=True"));
+  return write_run_config(out, config.run);
 }
 
 Result<> simulate_task(const TaskConfig& config, TorchModel& model, const NetworkModel& network,
-                       const std::string& out, const nb::callable& on_progress) {
+                       const std::string& out, const nb::callable& on_start,
+                       const nb::callable& on_progress) {
   // All peers share one terminal.
   const Environment environment = process_environment();
   GOSSAMER_TRY_ASSIGN(const LogLevel level, log_level(environment));
@@ -175,7 +207,10 @@ Result<> simulate_task(const TaskConfig& config, TorchModel& model, const Networ
   setup.on_progress = [&](std::uint64_t steps, Duration elapsed) {
     return call_python([&] { on_progress(steps, seconds(elapsed)); });  // also runs the signal handlers
   };
-  GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate(setup));
+  const std::string way = sim::describe_fastest_way(setup);
+  log.info("{}", way);
+  GOSSAMER_TRY(call_python([&] { on_start(way); }));
+  GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate_fastest_way(setup));
   if (outcome.error) return log.peer_names().apply(Result<>(Failure(*outcome.error)));
   return {};
 }
@@ -223,10 +258,12 @@ void bind_task(nb::module_& module) {
       .def(
           "simulate",
           [](const TaskConfig& self, TorchModel& model, const NetworkModel& network, const std::string& out,
+             const Callback<void(std::string)>& on_start,
              const Callback<void(std::uint64_t, double)>& on_progress) {
-            call_runtime([&] { return simulate_task(self, model, network, out, on_progress); });
+            call_runtime([&] { return simulate_task(self, model, network, out, on_start, on_progress); });
           },
-          "model"_a, "network"_a, "out"_a, "on_progress"_a,
+          "model"_a, "network"_a, "out"_a, "on_start"_a, "on_progress"_a,
+          "``on_start`` learns in which way the run is simulated. "
           "Often calls ``on_progress`` with the steps of all peers together, and the virtual seconds.")
       .def(
           "run_peer",

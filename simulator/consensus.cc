@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <cmath>
 
+#include "base/input_limits.h"
 #include "base/random.h"
 #include "kernels/vector.h"
 
@@ -52,6 +53,11 @@ Result<ConsensusOutcome> run_consensus(const ConsensusSetup& setup) {
   const Topology& topology = *setup.topology;
   const std::size_t n = topology.peer_count();
   const std::size_t dimension = setup.dimension;
+  // Two copies of the models, one sum, and the mean before and after.
+  const double bytes_per_element = (2 * static_cast<double>(n) + 1) * sizeof(float) + 2 * sizeof(double);
+  GOSSAMER_TRY(check_memory_need(bytes_per_element * static_cast<double>(dimension),
+                                 fmt::format("averaging {} vectors of dimension {}", n, dimension),
+                                 "use fewer peers or a smaller dimension"));
   ConsensusOutcome outcome;
   std::vector<float> now(n * dimension);
   std::vector<float> next(n * dimension);

@@ -141,12 +141,7 @@ Result<> Simulation::step(Peer& peer) {
 }
 
 Duration Simulation::draw_step(Peer& peer, double workload) {
-  const TrainerOptions& training = run_.trainer;
-  const double slow = training.straggler.peer == peer.id ? training.straggler.factor : 1;
-  const Duration drawn = std::max(setup_.network.compute.draw(*peer.compute), training.min_step_time);
-  const double changed = setup_.network.speed_at(queue_.now() - EventQueue::kStart).compute_factor;
-  const double needed = static_cast<double>(drawn.count()) * peer.factor * slow * changed * workload;
-  return Duration(std::max<std::int64_t>(1, static_cast<std::int64_t>(needed)));
+  return peer.step_times->draw(queue_.now() - EventQueue::kStart, workload);
 }
 
 // Called after the peer's last step.

@@ -17,8 +17,10 @@
 #include "simulator/control.h"
 #include "simulator/events.h"
 #include "simulator/fiber.h"
+#include "simulator/model_evaluator.h"
 #include "simulator/network.h"
 #include "simulator/simulation.h"
+#include "simulator/step_times.h"
 #include "trainer/task_factory.h"
 #include "trainer/training.h"
 
@@ -66,13 +68,15 @@ struct Peer {
   std::optional<Duration> restart_after;  // of the latest pause; see PauseOptions
   Time wake_at = EventQueue::kNever;
   std::uint64_t wake_number = 0;
-  std::optional<Random> compute;  // step times
-  double factor = 1;              // step time multiplier for stragglers
+  std::optional<StepTimes> step_times;
   PeerOutcome outcome;
 
   Peer(PeerId self, Incarnation one) : id(self), incarnation(one) {}
 
   std::span<const float> model() const { return whole.empty() ? training->local_model() : whole; }
+  PeerModel view() const {
+    return {model(), &training->task(), training->last_loss(), training->last_weight()};
+  }
 };
 
 class Simulation {
@@ -108,7 +112,7 @@ class Simulation {
   Result<> emulate(const Layout& trained);
   void collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& outcome);
   Duration progress_bound() const;
-  RunSummary summarize(const SimulationOutcome& outcome, std::span<const float> model) const;
+  RunSummary summarize(const SimulationOutcome& outcome, const CombinedModel& result) const;
 
   void wake(PeerId id) { schedule(*peers_[id], queue_.now()); }
   void schedule(Peer& peer, Time when);
@@ -136,8 +140,6 @@ class Simulation {
   std::vector<const Peer*> present() const;
   bool is_present(const Peer& peer) const;
   bool holds_back_sample(const Peer& peer) const;
-  Evaluation evaluate_local(const Peer& peer, std::uint64_t max_samples);
-  void average_buffers(const std::vector<const Peer*>& peers);
   bool reached_sample(const std::vector<const Peer*>& peers);
   bool others_finished(const Peer& peer) const;
   void run_watchdog();
@@ -150,7 +152,6 @@ class Simulation {
   std::uint64_t run_id_ = mix_seed(setup_.seed, run_.seeds.model);
   Log silent_log_ = Log::silent();
   Log& log_ = setup_.log ? *setup_.log : silent_log_;
-  Stream stream_;
   std::unique_ptr<Topology> topology_;
   EventQueue queue_;
   std::unique_ptr<Network> network_;
@@ -158,7 +159,7 @@ class Simulation {
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   std::optional<TaskFactory> tasks_;
-  std::unique_ptr<Task> evaluator_;              // evaluates models without disturbing the peers' tasks
+  std::optional<ModelEvaluator> evaluator_;
   Peer* running_ = nullptr;                      // whose coroutine is running
   std::function<void()> main_stack_call_;        // for which that coroutine has paused
   Result<> status_;                              // the failure of such a call, which ends the simulation

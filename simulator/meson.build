@@ -6,12 +6,26 @@ simulator_lib = static_library('gossamer_simulator',
   'emulation.cc',
   'event_loop.cc',
   'fiber.cc',
+  'model_evaluator.cc',
   'network.cc',
   'network_options.cc',
+  'outcome.cc',
   'routing.cc',
   'script.cc',
   'simulation.cc',
   'slurm_topology.cc',
   'step_prediction.cc',
+  'wires.cc',
   dependencies: [trainer_dep, boost_dep, xxhash_dep], override_options: control_code)
-simulator_dep = declare_dependency(link_with: simulator_lib, dependencies: trainer_dep)
+# Its loops over all payloads decide the speed of a large simulation, so they are optimized further.
+lockstep_lib = static_library('gossamer_lockstep',
+  'lockstep/connections.cc',
+  'lockstep/lockstep.cc',
+  'lockstep/model_checks.cc',
+  'lockstep/obstacles.cc',
+  'lockstep/peer_threads.cc',
+  'lockstep/report.cc',
+  'lockstep/rounds.cc',
+  'lockstep/step_clock.cc',
+  dependencies: trainer_dep, override_options: unity + ['optimization=2'])
+simulator_dep = declare_dependency(link_with: [lockstep_lib, simulator_lib], dependencies: trainer_dep)

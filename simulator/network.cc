@@ -4,7 +4,6 @@
 #include <xxhash.h>
 #include <algorithm>
 #include <cstring>
-#include <deque>
 #include <optional>
 #include <set>
 #include <utility>
@@ -15,10 +14,6 @@
 
 namespace gossamer::sim {
 namespace {
-
-// Bytes that a NIC sends before serving its next link.
-constexpr std::size_t kBurst = std::size_t{4} << 10;
-constexpr std::size_t kMaxBursts = 32;  // per message; larger messages use larger bursts
 
 std::string pack(std::uint64_t a, std::uint64_t b) {
   Writer writer;
@@ -46,12 +41,7 @@ struct Network::Endpoint {
   bool alive = true;
   FabricEvents events;
   Traffic traffic;
-  std::size_t moving_puts = 0;  // on their way from or to this endpoint, and not lost
-  // The NIC serves its links round-robin, one burst at a time.
-  std::map<std::uint32_t, std::deque<std::shared_ptr<Transfer>>> sending;  // by link
-  std::deque<std::uint32_t> turns;                                         // links waiting for the NIC
-  bool nic_busy = false;
-  Time nic_receive_idle;  // when the NIC's receive side becomes idle
+  Wires::Nic nic;
   std::map<std::uint64_t, std::shared_ptr<Memory>> regions;
   std::uint64_t next_region = 1;
   std::size_t memory = 0;
@@ -69,11 +59,19 @@ struct Network::Endpoint {
 };
 
 // A put or a notification on its way.
-struct Network::Transfer {
+struct Network::Transfer final : Wires::Message, std::enable_shared_from_this<Transfer> {
+  explicit Transfer(Network& owner) : network(owner) {}
+
+  void left(Time arrival) override {
+    EventQueue& queue = network.queue_;
+    queue.trace().record({Trace::kMessageSent, static_cast<std::uint64_t>(queue.now().ns), from->peer,
+                          to->peer, bytes, static_cast<std::uint64_t>(arrival.ns), lost});
+  }
+  void landed() override { network.land(shared_from_this()); }
+
+  Network& network;
   std::shared_ptr<Endpoint> from;
   std::shared_ptr<Endpoint> to;
-  std::uint32_t link = 0;
-  bool is_put = false;
   std::uint64_t token = 0;
   std::uint64_t number = 0;
   std::shared_ptr<Memory> source;
@@ -81,22 +79,17 @@ struct Network::Transfer {
   std::size_t source_offset = 0;
   std::size_t target_offset = 0;
   std::size_t size = 0;
-  std::size_t counted = 0;  // scaled bytes, including the notification
   std::uint64_t source_hash = 0;
   std::vector<std::byte> notification;
   bool lost = false;
   bool broken = false;
   bool over = false;              // completed or cancelled
   std::size_t lands = 0;          // bytes written by a lost put
-  std::size_t unsent = 0;         // bytes that the NIC has yet to send
-  std::size_t burst = 0;          // bytes in its latest burst
-  Time link_free;                 // when the link has finished transmitting it
-  Duration latency{};             // from the sender's NIC to the receiver's
-  Duration held{};                // extra delay that causes reordering
   Duration back{};                // delay from delivery to the sender's completion
   std::optional<Duration> again;  // delay of the duplicate notification
 
-  bool moves_data() const { return size > 0 && !lost; }
+  // What it adds to the traffic; see kAckBytes.
+  std::size_t counted_bytes() const { return is_put ? bytes + kAckBytes : 0; }
   std::size_t written_bytes() const {
     if (broken) return 0;
     return lost ? lands : size;
@@ -223,7 +216,7 @@ class SimLink final : public Link {
   }
 
   std::shared_ptr<Network::Transfer> start(std::span<const std::byte> notification) {
-    auto transfer = std::make_shared<Network::Transfer>();
+    auto transfer = std::make_shared<Network::Transfer>(network_);
     transfer->from = from_;
     transfer->to = to_;
     transfer->link = id_;
@@ -285,7 +278,7 @@ class SimFabric final : public Fabric {
     for (const Completion& completion : mine.completions) events->completions.push_back(completion);
     for (const Notification& notification : mine.notifications) events->notifications.push_back(notification);
     for (const std::uint32_t down : mine.down) events->down.push_back(down);
-    if (self_->moving_puts > 0) events->moved_data = true;
+    if (self_->nic.moving_puts > 0) events->moved_data = true;
     mine.clear();
   }
 
@@ -318,8 +311,7 @@ Network::Network(EventQueue& queue, const NetworkOptions& options, const FaultPl
       seed_(seed),
       wake_(std::move(wake)),
       endpoints_(peers),
-      router_(options_, peers),
-      shared_idle_(router_.shared_bandwidths().size()) {
+      wires_(queue, options, peers) {
   bool lossy = faults.loss > 0 || !faults.partitions.empty();
   for (const LinkOptions& link : options.links)
     if (link.loss.value_or(0) > 0) lossy = true;
@@ -341,8 +333,7 @@ std::size_t Network::links(PeerId peer) const { return endpoints_[peer]->links.s
 Network::Path& Network::path(PeerId from, PeerId to) {
   const auto found = paths_.find({from, to});
   if (found != paths_.end()) return found->second;
-  Path path{.random = Random(seed_, Purpose::link, from, to), .link = router_.route(from, to).value()};
-  return paths_.emplace(std::pair{from, to}, std::move(path)).first->second;
+  return paths_.emplace(std::pair{from, to}, wires_.make_path(from, to, seed_)).first->second;
 }
 
 bool Network::partitioned(PeerId from, PeerId to) const {
@@ -367,26 +358,6 @@ bool Network::have_closed_ports(PeerId a, PeerId b) const {
   return faults_.closed_ports.contains(a) && faults_.closed_ports.contains(b);
 }
 
-// `bandwidth` is the configured rate, or 0 for no limit.
-Duration Network::time_for(std::size_t bytes, double bandwidth) const {
-  if (bandwidth <= 0) return {};
-  const double factor = options_.speed_at(queue_.now() - EventQueue::kStart).bandwidth_factor;
-  return from_seconds(static_cast<double>(bytes) / (factor * bandwidth));
-}
-
-// Returns when `bytes` sent now will have crossed all shared links, with cut-through forwarding.
-Time Network::cross_shared_links(const Path& route, std::size_t bytes) {
-  Time done = queue_.now();
-  for (const std::size_t hop : route.link.shared) {
-    const double bandwidth = router_.shared_bandwidths()[hop];
-    Time& idle = shared_idle_[hop];
-    // Each link has its own queue, so a backlog on one does not block unrelated traffic on the next.
-    idle = std::max(queue_.now(), idle) + time_for(bytes, bandwidth);
-    done = std::max(done, idle);
-  }
-  return done;
-}
-
 std::size_t Network::counted(const Transfer& put) const {
   if (!emulated_ || !put.is_put) return put.size;
   const auto header = load_payload_header(put.notification);
@@ -402,11 +373,11 @@ void Network::report_reset(const Transfer& transfer, Duration delay) {
 }
 
 // Decides whether a message is lost, alone or with its link, and whether a put fails to write its data.
-void Network::draw_loss(Transfer& transfer, Path& route) {
+void Network::draw_loss(Transfer& transfer, Path& way) {
   Endpoint& from = *transfer.from;
   const PeerId to = transfer.to->peer;
-  Random& random = route.random;
-  transfer.lost = happens(random, route.link.loss.value_or(faults_.loss)) || partitioned(from.peer, to);
+  Random& random = way.random;
+  transfer.lost = happens(random, way.route.loss.value_or(faults_.loss)) || partitioned(from.peer, to);
   if (broken(from.peer, to)) {
     transfer.lost = true;
     from.reset.insert(transfer.link);
@@ -416,7 +387,7 @@ void Network::draw_loss(Transfer& transfer, Path& route) {
     const bool first = from.reset.insert(transfer.link).second;
     if (first) ++counts_.resets;
     // Half of the resets leave the link half-open: its sender notices only with the next message.
-    if (!first || happens(random, 0.5)) report_reset(transfer, route.link.draw_latency(random));
+    if (!first || happens(random, 0.5)) report_reset(transfer, way.route.draw_latency(random));
   }
   if (transfer.lost) {
     ++counts_.lost;
@@ -427,12 +398,12 @@ void Network::draw_loss(Transfer& transfer, Path& route) {
 }
 
 // Draws the latencies of a message and its completion, and whether it is held back or duplicated.
-void Network::draw_delays(Transfer& transfer, Path& route) {
-  Random& random = route.random;
+void Network::draw_delays(Transfer& transfer, Path& way) {
+  Random& random = way.random;
   const bool twice = happens(random, faults_.duplicate);
   const bool late = happens(random, faults_.reorder);
-  transfer.latency = route.link.draw_latency(random);
-  transfer.back = route.link.draw_latency(random);
+  transfer.latency = way.route.draw_latency(random);
+  transfer.back = way.route.draw_latency(random);
   if (late) {
     ++counts_.reordered;
     transfer.held = Duration(
@@ -440,113 +411,34 @@ void Network::draw_delays(Transfer& transfer, Path& route) {
   }
   if (twice && !transfer.lost) {
     ++counts_.duplicated;
-    transfer.again = route.link.draw_latency(random);
+    transfer.again = way.route.draw_latency(random);
   }
 }
 
 // Samples the message's faults and delays in a fixed order, then starts sending it.
 void Network::launch(std::shared_ptr<Transfer> transfer) {
   Endpoint& from = *transfer->from;
-  Path& route = path(from.peer, transfer->to->peer);
-  const std::size_t bytes = counted(*transfer) + transfer->notification.size();
-  transfer->counted = bytes;
-  from.traffic.bytes_sent += bytes;
-  draw_loss(*transfer, route);
-  draw_delays(*transfer, route);
+  Path& way = path(from.peer, transfer->to->peer);
+  transfer->sender = &from.nic;
+  transfer->receiver = &transfer->to->nic;
+  transfer->path = &way;
+  transfer->bytes = counted(*transfer) + transfer->notification.size();
+  from.traffic.bytes_sent += transfer->counted_bytes();
+  draw_loss(*transfer, way);
+  draw_delays(*transfer, way);
+  transfer->moves_data = transfer->size > 0 && !transfer->lost;
 
-  route.free = std::max(queue_.now(), route.free) + time_for(bytes, route.link.bandwidth);
-  transfer->link_free = route.free;
   ++in_flight_;
-  if (transfer->moves_data()) {
-    ++from.moving_puts;
-    ++transfer->to->moving_puts;
-  }
   if (transfer->is_put) {
     transfer->number = counts_.puts;
     from.puts.emplace(transfer->number, transfer);
   }
-  if (options_.nic_bandwidth <= 0 && options_.per_message == Duration{}) {
-    transfer->link_free = std::max(transfer->link_free, cross_shared_links(route, bytes));
-    return leave(transfer);
-  }
-  transfer->unsent = bytes;
-  auto& waiting = from.sending[transfer->link];
-  if (waiting.empty()) from.turns.push_back(transfer->link);
-  waiting.push_back(transfer);
-  if (!from.nic_busy) send_burst(transfer->from);
-}
-
-// Lets the NIC send one burst for the link whose turn it is, and continues until it has nothing left.
-void Network::send_burst(const std::shared_ptr<Endpoint>& from) {
-  from->nic_busy = !from->turns.empty();
-  if (!from->nic_busy) return;
-  const std::uint32_t link = from->turns.front();
-  from->turns.pop_front();
-  const std::shared_ptr<Transfer> transfer = from->sending[link].front();
-  transfer->burst = std::min(transfer->unsent, std::max(kBurst, transfer->counted / kMaxBursts));
-  const bool first = transfer->unsent == transfer->counted;
-  const Duration needed = time_for(transfer->burst, options_.nic_bandwidth);
-  const Duration begins = first ? options_.per_message : Duration{};
-  queue_.at(queue_.now() + begins + needed, [this, from, link, transfer, needed] {
-    transfer->unsent -= transfer->burst;
-    const Time crossed = cross_shared_links(path(from->peer, transfer->to->peer), transfer->burst);
-    auto& waiting = from->sending[link];
-    if (transfer->unsent == 0) {
-      waiting.pop_front();
-      transfer->link_free = std::max(transfer->link_free, crossed);
-      leave(transfer);
-    } else {
-      queue_.at(crossed + transfer->latency, [this, transfer, needed] {
-        Time& nic = transfer->to->nic_receive_idle;
-        nic = std::max(queue_.now(), nic + needed);
-      });
-    }
-    if (waiting.empty()) {
-      from->sending.erase(link);
-    } else {
-      from->turns.push_back(link);
-    }
-    send_burst(from);
-  });
-}
-
-// Schedules the arrival of a message whose last byte has left the sender's NIC.
-void Network::leave(const std::shared_ptr<Transfer>& transfer) {
-  const Time now = queue_.now();
-  Path& route = path(transfer->from->peer, transfer->to->peer);
-  Time arrival = std::max(now, transfer->link_free) + transfer->latency;
-  if (transfer->held > Duration{}) {
-    arrival = arrival + transfer->held;
-  } else if (options_.in_order) {
-    arrival = std::max(arrival, route.last_arrival);
-    route.last_arrival = arrival;
-  }
-  queue_.trace().record({Trace::kMessageSent, static_cast<std::uint64_t>(now.ns), transfer->from->peer,
-                         transfer->to->peer, transfer->counted, static_cast<std::uint64_t>(arrival.ns),
-                         transfer->lost});
-  queue_.at(arrival, [this, transfer] { reach(transfer); });
-}
-
-// Queues the last burst of a message at the receiver's NIC, then delivers the message.
-void Network::reach(const std::shared_ptr<Transfer>& transfer) {
-  const Duration needed = time_for(transfer->burst, options_.nic_bandwidth);
-  Time& nic = transfer->to->nic_receive_idle;
-  nic = nic + needed;
-  // A burst counts only when its last byte arrives, so the NIC may seem idle while it receives one. If a
-  // notification declared that time lost, it would delay the data by up to a whole burst.
-  const bool is_between_bursts = !transfer->is_put && transfer->to->moving_puts > 0;
-  if (!is_between_bursts) nic = std::max(queue_.now(), nic);
-  if (nic <= queue_.now()) return land(transfer);
-  queue_.at(nic, [this, transfer] { land(transfer); });
+  wires_.send(std::move(transfer));
 }
 
 // Writes a message's data and delivers its notification, and schedules the completion of a put.
 void Network::land(const std::shared_ptr<Transfer>& transfer) {
   --in_flight_;
-  if (transfer->moves_data()) {
-    --transfer->from->moving_puts;
-    --transfer->to->moving_puts;
-  }
   if (transfer->over) return;
   const bool reachable = transfer->to->alive && endpoints_[transfer->to->peer] == transfer->to;
   if (transfer->source) {
@@ -556,13 +448,12 @@ void Network::land(const std::shared_ptr<Transfer>& transfer) {
       std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, transfer->written_bytes());
   }
   if (!transfer->lost)
-    deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted);
+    deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted_bytes());
   if (transfer->again) {
     ++in_flight_;
     queue_.at(queue_.now() + *transfer->again, [this, transfer] {
       --in_flight_;
-      deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification,
-              transfer->notification.size());
+      deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, 0);
     });
   }
   if (!transfer->is_put) return;
@@ -594,7 +485,7 @@ void Network::close() {
     for (const auto& endpoint : *incarnations) {
       if (!endpoint) continue;
       abandon(*endpoint);
-      endpoint->sending.clear();  // break the reference cycle through unsent messages
+      endpoint->nic.sending.clear();  // break the reference cycle through unsent messages
     }
 }
 

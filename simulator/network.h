@@ -1,9 +1,8 @@
 // Simulated network and its Fabric implementation.
 //
-// A put passes through the sender's NIC (nic_bandwidth), the link (bandwidth), the uplinks of both racks if
-// they differ, the propagation latency and the receiver's NIC. Each of these resources serializes its
-// traffic. The bytes are then copied and the notification is delivered. The sender sees the completion one
-// latency later. A lost put completes at the usual time, and may have written any prefix of its bytes.
+// A put takes the time that Wires (wires.h) gives it. The bytes are then copied and the notification is
+// delivered. The sender sees the completion one latency later. A lost put completes at the usual time, and
+// may have written any prefix of its bytes.
 //
 // Peers interact only through transports/fabric.h. Runs on the event queue's thread.
 #pragma once
@@ -20,7 +19,7 @@
 #include "simulator/emulation.h"
 #include "simulator/events.h"
 #include "simulator/network_options.h"
-#include "simulator/routing.h"
+#include "simulator/wires.h"
 #include "transports/fabric.h"
 
 namespace gossamer::sim {
@@ -77,27 +76,18 @@ class Network {
   struct Endpoint;
   struct Transfer;
 
-  struct Path {  // one direction between two peers
-    Random random;
-    Time free;          // when the link becomes idle
-    Time last_arrival;  // with in_order, later messages arrive no earlier
-    Route link;
-  };
+  using Path = Wires::Path;
+
   Path& path(PeerId from, PeerId to);
   std::size_t counted(const Transfer& put) const;  // size in bytes after scaling
   bool partitioned(PeerId from, PeerId to) const;
   bool broken(PeerId from, PeerId to) const;
   bool have_closed_ports(PeerId a, PeerId b) const;
-  Duration time_for(std::size_t bytes, double bandwidth) const;
-  Time cross_shared_links(const Path& route, std::size_t bytes);
   void report_reset(const Transfer& transfer, Duration delay);
-  // A message passes through these stages in order. send_burst() is skipped if the NIC has no limit.
+  // A message passes through these stages in order.
   void launch(std::shared_ptr<Transfer> transfer);
-  void draw_loss(Transfer& transfer, Path& route);
-  void draw_delays(Transfer& transfer, Path& route);
-  void send_burst(const std::shared_ptr<Endpoint>& from);
-  void leave(const std::shared_ptr<Transfer>& transfer);
-  void reach(const std::shared_ptr<Transfer>& transfer);
+  void draw_loss(Transfer& transfer, Path& way);
+  void draw_delays(Transfer& transfer, Path& way);
   void land(const std::shared_ptr<Transfer>& transfer);
   void end(Transfer& transfer);
   void abandon(Endpoint& endpoint);
@@ -115,8 +105,7 @@ class Network {
   std::vector<std::shared_ptr<Endpoint>> endpoints_;
   std::vector<std::shared_ptr<Endpoint>> past_;  // earlier incarnations
   std::map<std::pair<PeerId, PeerId>, Path> paths_;
-  Router router_;
-  std::vector<Time> shared_idle_;  // when each shared link becomes idle
+  Wires wires_;
   NetworkCounts counts_;
   std::uint64_t incarnations_ = 0;
   std::uint64_t in_flight_ = 0;

@@ -13,6 +13,7 @@
 #include <random>
 #include <utility>
 
+#include "runtime/config/check_run.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/group/data_plane/config_fields.h"
@@ -132,6 +133,7 @@ class ScriptedSimulation final : public ScriptSimulation,
   }
 
   Result<> run(const StartThread& start_thread) override {
+    GOSSAMER_TRY(check_peer_count(size_));
     start_thread_ = &start_thread;
     std::exception_ptr exception;
     try {

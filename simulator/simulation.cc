@@ -6,6 +6,7 @@
 #include <cmath>
 
 #include "base/check.h"
+#include "base/input_limits.h"
 #include "gossip/algorithms.h"
 #include "gossip/collectives/transfers.h"
 #include "gossip/fusion.h"
@@ -14,18 +15,15 @@
 #include "runtime/config/composition.h"
 #include "runtime/group/data_plane/driver.h"
 #include "runtime/group/data_plane/session_env.h"
-#include "runtime/monitoring/collector/aggregator.h"
-#include "runtime/monitoring/metrics/summary.h"
 #include "runtime/plan/plan.h"
 #include "runtime/session/partial_start.h"
 #include "simulator/event_loop.h"
+#include "simulator/outcome.h"
+#include "simulator/preparation.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer::sim {
 namespace {
-
-// Minimum number of test samples for evaluating a local model.
-constexpr std::uint64_t kMinEvalSamples = 250;
 
 // Maximum sleep. Events wake a peer, so this delays only time-driven work such as status reports, without
 // which a waiting peer would look stalled. Elastic runs use the production interval, because joining peers
@@ -110,21 +108,10 @@ class SimThrottle final : public StepThrottle {
   Duration length_{};
 };
 
-// Returns the root-mean-square distance of the peers' models from their mean, which it stores in `mean`.
-double consensus(const std::vector<const Peer*>& peers, std::vector<double>* mean) {
-  if (peers.empty()) return 0;
-  const std::size_t size = peers.front()->model().size();
-  mean->assign(size, 0);
-  for (const Peer* peer : peers)
-    for (std::size_t i = 0; i < size; ++i) (*mean)[i] += peer->model()[i];
-  for (double& value : *mean) value /= static_cast<double>(peers.size());
-  double sum = 0;
-  for (const Peer* peer : peers)
-    for (std::size_t i = 0; i < size; ++i) {
-      const double gap = peer->model()[i] - (*mean)[i];
-      sum += gap * gap;
-    }
-  return std::sqrt(sum / static_cast<double>(peers.size()));
+std::vector<PeerModel> models_of(const std::vector<const Peer*>& peers) {
+  std::vector<PeerModel> models;
+  for (const Peer* peer : peers) models.push_back(peer->view());
+  return models;
 }
 
 // Whether the probes of a run could find a link that is slow for a model of `elements`. The peers of a rack
@@ -163,7 +150,12 @@ Simulation::~Simulation() {
 Result<> Simulation::build_network() {
   GOSSAMER_TRY_ASSIGN(topology_, make_topology(run_.topology));
   const std::size_t n = topology_->peer_count();
+  constexpr double kBytesPerPairMin = 32;  // each peer has a few lists of all members
+  if (run_.check_memory)
+    GOSSAMER_TRY(check_memory_need(kBytesPerPairMin * std::pow(n, 2), fmt::format("simulating {} peers", n),
+                                   "use fewer peers"));
   GOSSAMER_TRY(validate(setup_.network, setup_.faults, n));
+  allow_record_files(n);
   const auto restarts = [](const auto& one) { return one.restart_after.has_value(); };
   if (run_.membership.mode == MembershipMode::fixed &&
       (std::any_of(setup_.faults.crashes.begin(), setup_.faults.crashes.end(), restarts) ||
@@ -174,13 +166,11 @@ Result<> Simulation::build_network() {
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   network_->set_link_timeout(run_.timeouts.heartbeat);
-  Router router(setup_.network, n);
-  const Route longest = router.longest_route();
-  const double bandwidth = router.throughput(longest);
-  round_trip_ = 2 * longest.mean_latency();
-  run_.network.bandwidth_delay = bandwidth_delay(run_, round_trip_, bandwidth);
+  const MeasuredNetwork measured = measure_network(run_, setup_.network, n);
+  round_trip_ = measured.round_trip;
+  run_.network.bandwidth_delay = measured.bandwidth_delay;
   bus_ = std::make_unique<SimControlBus>(queue_, setup_.network.control.value_or(setup_.network.latency), n,
-                                         setup_.seed, wake_up, round_trip_, bandwidth,
+                                         setup_.seed, wake_up, round_trip_, measured.bandwidth,
                                          setup_.faults.closed_ports);
   return {};
 }
@@ -189,13 +179,14 @@ Result<> Simulation::compose() {
   GOSSAMER_TRY(check_run(run_));
   GOSSAMER_TRY(build_network());
   const std::size_t n = topology_->peer_count();
-  TaskFactory::Inputs inputs{.data = setup_.data};
+  TaskFactory::Inputs inputs{.data = setup_.data, .peers_in_process = n};
   if (setup_.torch) {
     const auto caller = [this](const std::function<Result<>()>& work) { return call_on_main_stack(work); };
     inputs.torch = std::make_shared<TorchPeers>(*setup_.torch, caller);
   }
   GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, n, std::move(inputs)));
-  GOSSAMER_TRY_ASSIGN(evaluator_, tasks_->make(0));
+  GOSSAMER_TRY_ASSIGN(std::unique_ptr<Task> spare_task, tasks_->make(0));
+  evaluator_.emplace(std::move(spare_task), tasks_->data(), setup_.torch != nullptr);
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1));
     GOSSAMER_TRY(begin(*peers_.back()));
@@ -207,10 +198,8 @@ Result<> Simulation::compose() {
 
 // Gives the peer its speed and its clock.
 void Simulation::build_host(Peer& peer) {
-  peer.compute.emplace(peer.incarnation == 1 ? setup_.seed : mix_seed(setup_.seed, peer.incarnation),
-                       Purpose::link, peer.id, 0xC0);
-  for (const StragglerOptions& straggler : setup_.network.stragglers)
-    if (straggler.peer == peer.id) peer.factor = straggler.factor;
+  const std::uint64_t seed = peer.incarnation == 1 ? setup_.seed : mix_seed(setup_.seed, peer.incarnation);
+  peer.step_times.emplace(setup_.network, run_.trainer, peer.id, seed);
   Random clock(setup_.seed, Purpose::link, peer.id, 0xC1);
   const double offset = seconds(setup_.network.clock_offset) * clock.uniform();
   const double drift = setup_.network.clock_drift * (2 * clock.uniform() - 1);
@@ -246,7 +235,7 @@ Result<> Simulation::begin(Peer& peer) {
     const auto join_run = [&](SessionOptions options, Layout layout) {
       return join(peer, std::move(options), std::move(layout));
     };
-    const auto result = peer.training->run({.rank = peer.id}, join_run);
+    const auto result = unless_out_of_memory([&] { return peer.training->run({.rank = peer.id}, join_run); });
     ended(peer, result);
   });
   schedule(peer, queue_.now());
@@ -369,29 +358,6 @@ bool Simulation::holds_back_sample(const Peer& peer) const {
   return started_ && follows_slowest && peer.begun / sample_every_ < samples_;
 }
 
-// Only a PyTorch task has buffers, and it can evaluate in the middle of a step.
-Evaluation Simulation::evaluate_local(const Peer& peer, std::uint64_t max_samples) {
-  Task& task = setup_.torch ? peer.training->task() : *evaluator_;
-  return task.evaluate(stream_, peer.model(), max_samples);
-}
-
-// Gives the evaluator the buffers that belong to the average of these peers' models.
-void Simulation::average_buffers(const std::vector<const Peer*>& peers) {
-  const std::vector<UntrainedTensor> first = peers.front()->training->task().untrained_tensors();
-  const std::vector<UntrainedTensor> own = evaluator_->untrained_tensors();
-  for (std::size_t i = 0; i < own.size(); ++i)
-    if (own[i].kind != UntrainedTensor::Kind::frozen) std::ranges::copy(first[i].bytes, own[i].bytes.begin());
-
-  const std::span<float> mean = evaluator_->float_buffers();
-  std::vector<double> sums(mean.size());
-  for (const Peer* peer : peers) {
-    const std::span<const float> values = peer->training->task().float_buffers();
-    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += values[i];
-  }
-  for (std::size_t i = 0; i < sums.size(); ++i)
-    mean[i] = static_cast<float>(sums[i] / static_cast<double>(peers.size()));
-}
-
 // Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer or of an
 // asynchronous job, or at fixed intervals in time-limited runs. Runs that are not synchronous report the mean
 // step.
@@ -447,25 +413,7 @@ void Simulation::sample(Peer& sampling) {
   const double share = 1 / static_cast<double>(peers.size());
   for (const Peer* peer : peers)
     point.bytes_per_peer += static_cast<double>(peer->fabric->traffic().bytes_sent) * share;
-  if (!setup_.evaluate_curve) return curve_.push_back(point);
-  if (sampled_ == 0) point.loss = kUnknown;
-  // Evaluating all local models should cost about as much as evaluating the averaged model.
-  const Split& data = tasks_->data();
-  const std::uint64_t eval_samples =
-      data.test ? std::max<std::uint64_t>(data.test->samples / peers.size(), kMinEvalSamples) : 0;
-  double loss_weights = 0;
-  for (const Peer* peer : peers) loss_weights += peer->training->last_weight();
-  for (const Peer* peer : peers) {
-    point.local_accuracy += evaluate_local(*peer, eval_samples).accuracy * share;
-    point.loss += peer->training->last_loss() * (peer->training->last_weight() / loss_weights);
-  }
-  std::vector<double> mean;
-  point.consensus_distance = consensus(peers, &mean);
-  const std::vector<float> model(mean.begin(), mean.end());
-  average_buffers(peers);
-  const Evaluation evaluation = evaluator_->evaluate(stream_, model, 0);
-  point.test_loss = evaluation.loss;
-  point.accuracy = evaluation.accuracy;
+  if (setup_.evaluate_curve) evaluator_->evaluate_point(models_of(peers), point);
   curve_.push_back(point);
 }
 
@@ -476,11 +424,7 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
   if (const ExchangeSession* session = peer.training->session()) {
     if (is_at_rest && !result.crashed && !result.error) observer_.at_rest(peer);
     const PeerSummary summary = peer.training->summary();
-    result.steps = summary.steps;
-    result.rounds = summary.rounds;
-    result.compute_s = summary.compute_s;
-    result.wait_s = summary.wait_s;
-    result.finished_s = summary.wall_s;
+    copy_totals(summary, result);
     if (peer.fabric) {  // otherwise disconnect() has counted the traffic
       result.bytes_sent += summary.bytes_sent;
       result.bytes_received += summary.bytes_received;
@@ -492,7 +436,7 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
   }
   const std::span<const float> model = peer.training->local_model();
   const std::optional<Evaluation>& known = peer.training->final_evaluation();
-  const Evaluation evaluation = known ? *known : evaluate_local(peer, 0);
+  const Evaluation evaluation = known ? *known : evaluator_->evaluate_local(peer.view(), 0);
   result.loss = evaluation.loss;
   result.accuracy = evaluation.accuracy;
   result.peak_memory = network_->peak_memory(peer.id);
@@ -520,62 +464,48 @@ Result<SimulationOutcome> Simulation::collect_results() {
   GOSSAMER_CHECK(network_->sources_modified() == 0, "a transport modified a buffer during a put");
   if (is_at_rest && !late_change_) observer_.settled();
   outcome.seconds_per_round = rounds ? outcome.seconds / static_cast<double>(rounds) : 0;
-  std::vector<double> mean;
   const std::vector<const Peer*> peers = present();
-  if (peers.empty()) {
-    outcome.summary = summarize(outcome, {});
-    return outcome;
+  CombinedModel result;
+  if (!peers.empty()) {
+    for (const Peer* peer : peers)
+      outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
+    std::optional<PeerModel> server;
+    if (const auto hub = peers.front()->training->session()->group().server()) server = peers_[*hub]->view();
+    result = evaluator_->combine(models_of(peers), server);
+    GOSSAMER_TRY(status_);
+    outcome.loss = result.evaluation.loss;
+    outcome.accuracy = result.evaluation.accuracy;
+    outcome.consensus_distance = result.consensus_distance;
   }
-  for (const Peer* peer : peers)
-    outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
-  outcome.consensus_distance = consensus(peers, &mean);
-  std::vector<float> result(mean.begin(), mean.end());
-  if (const auto hub = peers.front()->training->session()->group().server()) {
-    result = outcome.models[*hub];
-    average_buffers({peers_[*hub].get()});
-  } else {
-    average_buffers(peers);
-  }
-  const Evaluation evaluation = evaluator_->evaluate(stream_, result, 0);
-  GOSSAMER_TRY(status_);
-  outcome.loss = evaluation.loss;
-  outcome.accuracy = evaluation.accuracy;
   outcome.summary = summarize(outcome, result);
   return outcome;
 }
 
-// `model` is the result of the run, or empty if no peer is left.
-RunSummary Simulation::summarize(const SimulationOutcome& outcome, std::span<const float> model) const {
-  RunSummary summary{.ended = !outcome.error,
-                     .algorithm = run_.algorithm,
-                     .topology = std::string(topology_->name()),
-                     .codec = describe_codec(run_.compression),
-                     .transport = "simulated",
-                     .seed = run_.seeds.exchange,
-                     .parameters = static_cast<std::size_t>(
-                         std::llround(enlarged_ * static_cast<double>(evaluator_->layout().size())))};
-  if (model.empty()) return summary;
-  summary.mean_model_loss = outcome.loss;
-  summary.mean_model_accuracy = outcome.accuracy;
-  for (const Peer* peer : present()) {
-    summary.hub = peer->training->session()->group().server();
-    if (summary.peers.empty()) summary.speedup_estimate = peer->training->speedup_estimate();
-    PeerSummary& one = summary.peers.emplace_back(peer->training->summary());
+RunSummary Simulation::summarize(const SimulationOutcome& outcome, const CombinedModel& result) const {
+  const std::vector<const Peer*> peers = present();
+  std::vector<PeerSummary> summaries;
+  for (const Peer* peer : peers) {
+    PeerSummary& one = summaries.emplace_back(peer->training->summary());
     one.loss = peer->outcome.loss;
     one.accuracy = peer->outcome.accuracy;
-    double squared = 0;
-    for (std::size_t i = 0; i < model.size(); ++i) squared += std::pow(peer->model()[i] - model[i], 2);
-    one.distance = std::sqrt(squared);
+    one.distance = result.distance_from(peer->model());
   }
-  compute_totals(summary, run_.trainer.batch_size, 0);
+  const double parameters = enlarged_ * static_cast<double>(evaluator_->task().layout().size());
+  RunSummary summary = summarize_run(run_, *topology_, static_cast<std::size_t>(std::llround(parameters)),
+                                     outcome, std::move(summaries));
+  if (peers.empty()) return summary;
+  summary.hub = peers.front()->training->session()->group().server();
+  summary.speedup_estimate = peers.front()->training->speedup_estimate();
   return summary;
 }
 
 Result<SimulationOutcome> simulate(const SimulationSetup& setup) {
-  Simulation simulation(setup);
-  GOSSAMER_TRY(simulation.compose());
-  simulation.simulate();
-  return simulation.collect_results();
+  return unless_out_of_memory([&]() -> Result<SimulationOutcome> {
+    Simulation simulation(setup);
+    GOSSAMER_TRY(simulation.compose());
+    simulation.simulate();
+    return simulation.collect_results();
+  });
 }
 
 }  // namespace gossamer::sim

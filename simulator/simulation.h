@@ -51,7 +51,8 @@ struct SimulationSetup {
   Split data;                     // optional preloaded result of load_data()
   // The model of the task `pytorch`; not owned. It is only called on the stack of simulate()'s caller.
   TorchModel* torch = nullptr;
-  Log* log = nullptr;  // optional; receives the messages of all peers
+  Log* log = nullptr;       // optional; receives the messages of all peers
+  std::size_t threads = 0;  // for a run in lockstep (lockstep/lockstep.h); 0 uses all cores
   // Optional. Called every few thousand events on that stack, with the steps of all peers together and the
   // virtual time. A failure ends the simulation.
   std::function<Result<>(std::uint64_t steps, Duration elapsed)> on_progress = {};
@@ -115,8 +116,8 @@ struct SimulationOutcome {
   std::vector<std::vector<float>> models;  // final models
 };
 
-// Runs the simulation. Fails on an invalid configuration or unreadable input, and if `torch` or `on_progress`
-// fails. Other failures during the run are reported in the outcome.
+// Runs the simulation on the engine. Fails on an invalid configuration or unreadable input, and if `torch` or
+// `on_progress` fails. Other failures during the run are reported in the outcome.
 Result<SimulationOutcome> simulate(const SimulationSetup& setup);
 
 }  // namespace gossamer::sim

@@ -123,7 +123,10 @@ void TorchPeers::call(const std::function<Result<>()>& work) {
 }
 
 void TorchPeers::complete(const GradientRequest& request) {
-  if (std::ranges::find(pending_, &request) == pending_.end()) return;
+  if (std::ranges::find(pending_, &request) != pending_.end()) complete_all();
+}
+
+void TorchPeers::complete_all() {
   // A small shard has smaller batches. Padding them would change the loss and BatchNorm's statistics.
   std::map<std::size_t, std::vector<GradientRequest*>> by_batch_size;
   for (GradientRequest* pending : std::exchange(pending_, {}))

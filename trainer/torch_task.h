@@ -81,7 +81,9 @@ class TorchPeers {
   // `request` must stay valid until complete() or withdraw().
   void post(GradientRequest& request) { pending_.push_back(&request); }
   void withdraw(const GradientRequest& request) { std::erase(pending_, &request); }
-  // If `request` is still pending, computes all pending gradients, in one call for each batch size.
+  // Computes all pending gradients, in one call for each batch size.
+  void complete_all();
+  // The same if `request` is still pending. Otherwise it only reads, and so is thread-safe.
   void complete(const GradientRequest& request);
   Evaluation evaluate(const EvaluationRequest& request);
 

@@ -29,22 +29,38 @@ double Trainer::compute_gradient(StepObserver* observer) {
 
 double Trainer::accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor,
                                     const std::function<void(double share)>& wait) {
-  pending_ = true;
-  if (count > 1 && batch_gradient_.size() == 0) batch_gradient_ = Buffer<float>(&stream_, gradient_.size());
-  const auto compute = [&](std::uint32_t index, std::span<float> gradient) {
+  double losses = 0;
+  for (std::uint32_t index = 0; index < count; ++index) {
     if (wait) {
-      task_.request_gradient(model_, first + index, gradient);
+      request_batch(first, index);
       wait(static_cast<double>(index + 1) / count);
     }
-    return task_.loss_and_gradient(stream_, model_, first + index, gradient, nullptr);
-  };
-  double losses = compute(0, gradient_.span());
-  for (std::uint32_t index = 1; index < count; ++index) {
-    losses += compute(index, batch_gradient_.span());
-    axpy(stream_, 1, batch_gradient_.span(), gradient_.span());
+    losses += add_batch(first, index);
   }
-  if (divisor > 1) scale(stream_, 1 / static_cast<float>(divisor), gradient_.span());
+  divide_gradient(divisor);
   return losses / count;
+}
+
+std::span<float> Trainer::gradient_of_batch(std::uint32_t index) {
+  if (index == 0) return gradient_.span();
+  if (batch_gradient_.size() == 0) batch_gradient_ = Buffer<float>(&stream_, gradient_.size());
+  return batch_gradient_.span();
+}
+
+void Trainer::request_batch(std::uint64_t first, std::uint32_t index) {
+  task_.request_gradient(model_, first + index, gradient_of_batch(index));
+}
+
+double Trainer::add_batch(std::uint64_t first, std::uint32_t index) {
+  pending_ = true;
+  const double loss =
+      task_.loss_and_gradient(stream_, model_, first + index, gradient_of_batch(index), nullptr);
+  if (index > 0) axpy(stream_, 1, batch_gradient_.span(), gradient_.span());
+  return loss;
+}
+
+void Trainer::divide_gradient(std::uint32_t divisor) {
+  if (divisor > 1) scale(stream_, 1 / static_cast<float>(divisor), gradient_.span());
 }
 
 void Trainer::apply_gradient() {

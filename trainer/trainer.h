@@ -35,6 +35,11 @@ class Trainer {
   // after a call of `wait` with the share of the batches that is then complete.
   double accumulate_gradient(std::uint64_t first, std::uint32_t count, std::uint32_t divisor,
                              const std::function<void(double share)>& wait = {});
+  // The parts of accumulate_gradient(), for a caller that interleaves several trainers. For each `index` from
+  // 0, call add_batch(), and optionally request_batch() before it. add_batch() returns the batch's loss.
+  void request_batch(std::uint64_t first, std::uint32_t index);
+  double add_batch(std::uint64_t first, std::uint32_t index);
+  void divide_gradient(std::uint32_t divisor);
   // May be modified before apply_gradient(), for example to average it across peers.
   std::span<float> gradient() { return gradient_.span(); }
   // Runs the optimizer and finishes the step. REQUIRES: compute_gradient() was called.
@@ -68,6 +73,8 @@ class Trainer {
   Result<> load(const StateReader& reader, bool with_moments = true);
 
  private:
+  std::span<float> gradient_of_batch(std::uint32_t index);
+
   Task& task_;
   Optimizer& optimizer_;
   OptimizerOptions options_;

@@ -12,19 +12,12 @@
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/group/data_plane/config_fields.h"
-#include "runtime/group/data_plane/update_guard.h"
 #include "topologies/topology_spec.h"
+#include "trainer/loop_rules.h"
 #include "trainer/trainer_state.pb.h"
 
 namespace gossamer {
 namespace {
-
-// The number of test samples on which each peer evaluates during training. Many peers have short epochs, and
-// would otherwise spend most of their time on that.
-std::uint64_t live_samples(std::size_t peers) {
-  constexpr std::uint64_t kOfAllPeers = 64'000, kMin = 64, kMax = 2000;
-  return std::clamp<std::uint64_t>(kOfAllPeers / peers, kMin, kMax);
-}
 
 // The fraction of a step that has elapsed at a point of the forward or backward pass. Assumes equal cost per
 // element, and a backward pass that takes twice as long as the forward pass.
@@ -194,16 +187,7 @@ Result<> TrainingPeer::begin() {
   return worker_->checkpoints().claim(setup_.checkpoints && run_.checkpoint.enabled() ? directory : "");
 }
 
-Result<std::vector<StateMagnitude>> TrainingPeer::measure() {
-  std::vector<StateMagnitude> state;
-  std::vector<VectorView> moments;
-  for (const std::span<float> moment : optimizer_->moments()) moments.emplace_back(moment);
-  if (moments.empty()) return state;
-  GOSSAMER_TRY_ASSIGN(const auto magnitudes, largest_magnitudes(stream_, moments));
-  for (const float magnitude : magnitudes)
-    state.push_back({fmt::format("moment {} of the optimizer", state.size() + 1), magnitude});
-  return state;
-}
+Result<std::vector<StateMagnitude>> TrainingPeer::measure() { return measure_moments(stream_, *optimizer_); }
 
 // A joining peer gets the moments as tensors, so that the worker can compress them.
 std::vector<StateTensor> TrainingPeer::moment_tensors() {
@@ -332,11 +316,7 @@ Result<> TrainingPeer::train() {
       compute_batches();
     GOSSAMER_TRY(task().status());
     if (!std::isfinite(last_loss_)) GOSSAMER_TRY(stream_.finish());  // report a device error first
-    if (!std::isfinite(last_loss_))
-      return fail(Errc::diverged,
-                  fmt::format("the loss of step {} is {}; use a smaller trainer.optimizer.learning_rate or a "
-                              "smaller mixing.step_size",
-                              trainer_->steps(), last_loss_));
+    if (!std::isfinite(last_loss_)) return diverged_loss(trainer_->steps(), last_loss_);
     if (setup_.throttle) setup_.throttle->reach(1);
     GOSSAMER_TRY(update_and_exchange(clock_.now() - start - bucket_wait_));
     GOSSAMER_TRY(between_steps());
@@ -401,12 +381,9 @@ Result<> TrainingPeer::adapt_local_steps() {
 
 // Whether the next record has test loss and accuracy.
 bool TrainingPeer::evaluation_due() const {
-  const double every = run_.report.evaluate_every_epochs;
-  const auto evaluations = [&](std::uint64_t step) {
-    return std::floor(worker_->reporter().epoch(step) / every + 1e-9);
-  };
-  return every > 0 &&
-         evaluations(worker_->progress().step()) > evaluations(worker_->reporter().records().last_row());
+  const Reporter& reporter = worker_->reporter();
+  return is_evaluation_due(run_.report, reporter.epoch(worker_->progress().step()),
+                           reporter.epoch(reporter.records().last_row()));
 }
 
 Result<Evaluation> TrainingPeer::evaluate(std::span<const float> model, std::uint64_t max_samples) {
@@ -439,18 +416,9 @@ Result<> TrainingPeer::record_or_defer() {
 Result<TensorSource> TrainingPeer::tensors(std::span<const float> model, ModelKind kind) {
   const auto values = std::make_shared<const OnHost<float>>(&stream_, model);
   GOSSAMER_TRY(stream_.finish());
-  TensorSource source = tensors_of(values->span(), task().layout());
-  std::vector<std::span<const std::byte>> untrained;
-  for (const UntrainedTensor& tensor : task().untrained_tensors()) {
-    if (tensor.kind == UntrainedTensor::Kind::temporary_buffer) continue;
-    source.tensors.push_back({tensor.name, tensor.dtype, tensor.shape});
-    untrained.push_back(tensor.bytes);
-  }
-  source.read = [this, kind, values, untrained,
-                 read = std::move(source.read)](std::size_t index) -> Result<std::span<const std::byte>> {
+  TensorSource source = model_file_tensors(task(), values->span());
+  source.read = [this, kind, values, read = std::move(source.read)](std::size_t index) {
     if (setup_.throttle && index == 0) setup_.throttle->writing_model(kind == ModelKind::final);
-    const std::size_t trained = task().layout().tensors().size();
-    if (index >= trained) return untrained[index - trained];
     return read(index);
   };
   return source;

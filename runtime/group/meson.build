@@ -24,6 +24,7 @@ group_sources = files(
   'data_plane/bucket_mixers.cc',
   'data_plane/config_fields.cc',
   'data_plane/data_plane.cc',
+  'data_plane/divergence.cc',
   'data_plane/engine_driver.cc',
   'data_plane/handshake.cc',
   'data_plane/memory_check.cc',

@@ -32,3 +32,11 @@ gtests += {'program': simulator_test, 'tests': {
 settings_test = executable('settings_test', 'every_key_test.cc', 'new_algorithm_test.cc', 'bubble.cc',
   override_options: optimized, dependencies: simulator_test_deps)
 gtests += {'program': settings_test, 'common': simulator_options, 'tests': {'settings': ['*']}}
+
+lockstep_test = executable('lockstep_test', 'lockstep_test.cc',
+  override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
+gtests += {'program': lockstep_test, 'tests': {'lockstep': ['*']}}
+gtests += {'program': lockstep_test, 'tests': {
+  'many-lockstep-cases': ['All/*',
+    {'suite': 'long', 'timeout': 900, 'env': {'GOSSAMER_LOCKSTEP_CASES': '40'}}],
+}}

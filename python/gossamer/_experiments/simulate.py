@@ -19,7 +19,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TextIO
 
-from .._core import ErrorCode, Network, Options, PeerNames, Simulation, Terminated, add_late_values
+from .._core import ErrorCode, Network, Options, PeerNames, Simulation, Terminated, add_late_values, exit_code
 from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core, use_peer_names
@@ -33,6 +33,7 @@ from .task_run import TaskRun
 
 _POLL_INTERVAL_S = 0.2
 _SHUTDOWN_GRACE_S = 5
+_STOP_CODES = exit_code(ErrorCode.INTERRUPTED, saved=True), exit_code(ErrorCode.INTERRUPTED)
 
 _one_simulation = threading.Lock()
 
@@ -63,8 +64,9 @@ def simulate(
     own global random number generators of Python, NumPy and PyTorch. Global variables and closures are
     shared. torch.distributed is not available.
 
-    A ``Task`` is several times faster, because one call computes the gradients of many peers. Its settings
-    include the section ``trainer``.
+    A ``Task`` is many times faster, because one call computes the gradients of many peers, and because a
+    synchronous run without faults advances in lockstep, on all cores. Its settings include the section
+    ``trainer``.
 
     Args:
         function: Trains one peer, using ``join()``, ``GossipDataParallel`` or ``Session`` once. Or a
@@ -90,6 +92,8 @@ def simulate(
         Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked. If
             training has diverged, its attribute ``results`` has the metrics until then.
         ImportError: pandas or PyYAML is not installed.
+        SystemExit: With code 130, if all peers have saved and stopped on request. With code 143, if they have
+            stopped without a checkpoint.
     """
     reject_in_simulation("simulate()", "start one simulation after the other")
     require_pandas("simulate()")
@@ -129,7 +133,7 @@ def _simulate_task(
 ) -> dict[int, Any]:
     with _isolate(run), contextlib.closing(status):
         task.prepare(directory)
-        task.simulate(network, directory, status.update)
+        task.simulate(network, directory, status.announce, status.update)
     return {}
 
 
@@ -147,7 +151,8 @@ class SimulatedProcess:
     Attributes:
         thread: Runs the training function.
         value: What the function returned.
-        error: What it raised, unless the simulation terminated it.
+        stop_code: Its exit code, if it has stopped on request.
+        error: What it raised otherwise, unless the simulation terminated it.
         location: If it was terminated, the line of the user's code at which it was.
     """
 
@@ -157,6 +162,7 @@ class SimulatedProcess:
             target=core.run, args=(self._run,), name=f"gossamer peer {core.rank}", daemon=True
         )
         self.value: Any = None
+        self.stop_code: int | None = None
         self.error: BaseException | None = None
         self.location: str | None = None
         self._simulation = simulation
@@ -235,6 +241,8 @@ class SimulatedProcess:
                 self.activate()  # Ctrl-C may have interrupted the switch to this process
                 if isinstance(error, Terminated):
                     self.location = _user_location(error)
+                elif isinstance(error, SystemExit) and error.code in _STOP_CODES:
+                    self.stop_code = int(error.code)
                 else:
                     self.error = error
                 close_at_exit(error)
@@ -327,6 +335,9 @@ class _Simulation:
             # The loss of a peer is only the effect of another failure, if there is one.
             rank, error = min(failures, key=lambda failure: isinstance(failure[1], PeerLostError))
             raise use_peer_names(self._failure_of(rank, error), names) from error
+        stop_codes = [process.stop_code for process in processes if process.stop_code]
+        if processes and len(stop_codes) == len(processes):
+            raise SystemExit(min(stop_codes, key=_STOP_CODES.index))  # one checkpoint suffices
         if isinstance(self._error, Error) and self._error.code == ErrorCode.TIMED_OUT:  # a deadlock
             ranks = collections.defaultdict(list)
             for process in processes:
@@ -356,6 +367,11 @@ class _StatusLine:
         self._peers, self._stream = peers, stream
         self._started = self._updated = time.monotonic()
         self._width = 0
+
+    def announce(self, text: str) -> None:
+        """Shows a line that stays."""
+        if self._stream:
+            self._stream.write(f"{text}\n")
 
     def update(self, steps: int, seconds: float) -> None:
         """Takes the steps of all peers together, and the virtual time."""

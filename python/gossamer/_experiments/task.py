@@ -37,8 +37,9 @@ class Task:
     Args:
         model: Maps a batch of inputs to outputs. All peers start from a copy of its weights at the time of
             the run, whatever the seed, and the model itself is not changed. The copies train in ``train()``
-            mode and are tested in ``eval()`` mode. Trainable parameters and floating-point buffers must be
-            float32. Parameters without ``requires_grad`` stay frozen.
+            mode and are tested in ``eval()`` mode. If the model is in training mode, its submodules in
+            evaluation mode stay so. Trainable parameters and floating-point buffers must be float32.
+            Parameters without ``requires_grad`` stay frozen.
         loss: Returns the mean loss of a batch as a scalar, given the outputs and the targets.
         train: The inputs and the targets of the training set, with shapes ``(samples, ...)``. Both are copied
             to the model's device. Partitions other than ``iid`` need class labels as targets: integers of

@@ -5,21 +5,22 @@ from __future__ import annotations
 import contextlib
 import copy
 import math
+import threading
 from collections.abc import Iterator
 from typing import Any, NoReturn
 
-import numpy
 import torch
 from torch import Tensor, nn
 
-from .._core import TorchModel, UntrainedKind
+from .._core import GradientBatch, TorchModel, UntrainedKind
 from .._runtime.errors import ConfigError, Error
 from .._state.state import MODEL_FILE_DTYPES
 from .task import Task
+from .task_outputs import predict_all
+from .task_slices import SliceRunner, seed_generator
 from .task_state import SharedState
 
 _USE_FUNCTION = "pass a training function instead of the task"
-_EVALUATION_BATCH_SIZE = 1024
 
 Tensors = dict[str, Tensor]
 
@@ -45,7 +46,29 @@ def open_task(task: Task) -> Iterator[TorchModel]:
         for name, value in ("deterministic", True), ("benchmark", False):
             restore.callback(setattr, torch.backends.cudnn, name, getattr(torch.backends.cudnn, name))
             setattr(torch.backends.cudnn, name, value)
-        yield TaskModel(task, device).to_native()
+        runner = restore.enter_context(contextlib.closing(SliceRunner(device)))
+        yield TaskModel(task, device, runner).to_native()
+
+
+class _ThreadState(threading.local):
+    """What each thread that computes gradients has to itself.
+
+    Attributes:
+        model: A pass puts its tensors into these modules. Those of other threads share the frozen tensors.
+    """
+
+    def __init__(self, model: nn.Module, first_thread: int, size: int) -> None:
+        self.model = model
+        if threading.get_ident() != first_thread:
+            tensors = {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())}
+            self.model = copy.deepcopy(model, tensors)
+        self._workspace = torch.empty(0, size, dtype=torch.float32, device="cpu")
+
+    def workspace(self, peers: int) -> Tensor:
+        """Returns a matrix in host memory, with a row for the weights of each peer."""
+        if len(self._workspace) < peers:
+            self._workspace = self._workspace.new_empty(peers, self._workspace.shape[1])
+        return self._workspace[:peers]
 
 
 class TaskModel:
@@ -55,12 +78,13 @@ class TaskModel:
     samples as int64 indices. python/bind_task.cc makes these calls.
     """
 
-    def __init__(self, task: Task, device: torch.device) -> None:
+    def __init__(self, task: Task, device: torch.device, runner: SliceRunner) -> None:
         self._task = task
         self._device = device
+        self._runner = runner
         self._train = [tensor.detach().to(device) for tensor in task.train]
         self._test = [tensor.detach().to(device) for tensor in task.test]
-        self._model = _copy_model(task).train()
+        self._model = _copy_for_training(task)
         self._parameters = {
             name: value for name, value in self._model.named_parameters() if value.requires_grad
         }
@@ -68,12 +92,14 @@ class TaskModel:
         buffers = sorted(self._model.named_buffers(), key=lambda item: item[1].dtype != torch.float32)
         self._buffers = dict(buffers)
         self._ties = _find_ties(self._model)
-        self._size = sum(value.numel() for value in self._parameters.values())
-        self._workspace = torch.empty(0, self._size, dtype=torch.float32, device="cpu")
+        self._sizes = [value.numel() for value in self._parameters.values()]
+        self._size = sum(self._sizes)
+        self._own = _ThreadState(self._model, threading.get_ident(), self._size)
         self._has_computed = False
 
         # With requires_grad, an enclosing torch.autocast would keep the weights of the first evaluation.
         self._tested_model = _copy_model(task).requires_grad_(False)
+        self._tested_parameters = [self._tested_model.get_parameter(name) for name in self._parameters]
 
     def to_native(self) -> TorchModel:
         """Returns the object through which the trainer calls this one."""
@@ -99,24 +125,32 @@ class TaskModel:
         native.set_data(len(targets), labels, len(self._task.test[1]))
         return native
 
-    def workspace(self, peers: int) -> numpy.ndarray:
-        """Returns the matrix with one row per peer in which ``compute_gradients()`` finds the weights."""
-        if len(self._workspace) < peers:
-            self._workspace = self._workspace.new_empty(peers, self._size)
-        return self._workspace[:peers].numpy()
+    def compute_gradients(
+        self, batch: GradientBatch, buffers: bytearray, rows: bytearray, seeds: list[int]
+    ) -> list[float]:
+        """Writes the peers' gradients to ``batch``, updates ``buffers``, and returns the losses."""
+        indices = torch.frombuffer(rows, dtype=torch.int64).view(len(seeds), -1)
+        buffer_rows = _as_rows(buffers, len(seeds))
+        losses = [math.nan] * len(seeds)
 
-    def compute_gradients(self, peers: int, buffers: bytearray, rows: bytearray, seed: int) -> list[float]:
-        """Returns the losses. Replaces the workspace's weights with gradients, and updates ``buffers``."""
-        host_weights = self._workspace[:peers]
+        def compute(peers: slice) -> None:
+            workspace = self._own.workspace(peers.stop - peers.start)
+            batch.read_weights(peers.start, workspace.numpy())
+            losses[peers] = self._compute_slice(workspace, buffer_rows[peers], indices[peers])
+            batch.write_gradients(peers.start, workspace.numpy())
+
+        inputs_per_peer = indices.shape[1] * math.prod(self._train[0].shape[1:])
+        self._runner.run(seeds, self._size + inputs_per_peer, compute)
+        return losses
+
+    def _compute_slice(self, host_weights: Tensor, buffers: Tensor, indices: Tensor) -> list[float]:
+        """Returns the losses. Replaces the weights with the gradients, and updates the buffers."""
         weights = host_weights.to(self._device)
         views = self._split_weights(weights)
-        indices = torch.frombuffer(rows, dtype=torch.int64).to(self._device)
-        inputs, targets = [
-            tensor.index_select(0, indices).unflatten(0, (peers, -1)) for tensor in self._train
-        ]
-        arguments = views, self._split_buffers(buffers, peers), inputs, targets
+        rows = indices.flatten().to(self._device)
+        inputs, targets = [tensor.index_select(0, rows).unflatten(0, indices.shape) for tensor in self._train]
+        arguments = views, self._split_buffers(buffers), inputs, targets
 
-        self._seed(seed)
         version = weights._version
         with self._checking_shared_state():
             try:
@@ -139,8 +173,8 @@ class TaskModel:
             view.copy_(gradient)
         if weights is not host_weights:
             host_weights.copy_(weights)
-        if buffers:
-            self._join_buffers(new_buffers, buffers, peers)
+        if self._buffers:
+            self._join_buffers(new_buffers, buffers)
         return values
 
     @torch.no_grad()
@@ -155,41 +189,30 @@ class TaskModel:
         else:
             indices = torch.arange(len(inputs), device=self._device)
 
-        self._seed(seed)
-        loss, correct, labelled = 0.0, 0, 0
-        for batch in indices.split(_EVALUATION_BATCH_SIZE):
-            try:
-                batch_loss, hits = self._test_batch(
-                    inputs.index_select(0, batch), targets.index_select(0, batch)
-                )
-            except Exception as error:
-                raise Error(f"the task failed on a test batch: {_describe(error)}") from error
-            loss += batch_loss * len(batch)
-            correct += int(hits.sum())
-            labelled += len(hits)
-        return loss / len(indices), correct / labelled if labelled else math.nan
+        seed_generator(self._device, seed)
+        try:
+            outputs = predict_all(lambda batch: self._predict(inputs.index_select(0, batch)), indices)
+            targets = targets.index_select(0, indices)
+            accuracy = _accuracy(outputs, targets)
+            return self._task.loss(outputs, targets).item(), accuracy
+        except Exception as error:
+            raise Error(f"the task failed on a test batch: {_describe(error)}") from error
 
     def _load_tested_model(self, weights: bytearray, buffers: bytearray) -> None:
         # In eval mode, a module may keep values that it has derived from its weights, as a merged LoRA layer
         # does. It relies on the weights changing only in train mode.
         self._tested_model.train()
-        matrix = torch.frombuffer(weights, dtype=torch.float32).view(1, -1).to(self._device)
-        for name, values in self._split_weights(matrix).items():
-            self._tested_model.get_parameter(name).copy_(values[0])
-        for name, values in self._split_buffers(buffers, 1).items():
+        vector = torch.frombuffer(weights, dtype=torch.float32).to(self._device)
+        for parameter, values in zip(self._tested_parameters, vector.split(self._sizes), strict=True):
+            parameter.copy_(values.view_as(parameter))
+        for name, values in self._split_buffers(_as_rows(buffers, 1)).items():
             self._tested_model.get_buffer(name).copy_(values[0])
         self._tested_model.eval()
 
-    def _test_batch(self, inputs: Tensor, targets: Tensor) -> tuple[float, Tensor]:
-        """Returns the mean loss, and for each sample that has a class, whether the prediction is correct."""
+    def _predict(self, inputs: Tensor) -> Any:
         if self._task.transform is not None:
             inputs = self._task.transform(inputs, False)
-        outputs = self._tested_model(inputs)
-        hits = torch.empty(0)
-        has_scores = isinstance(outputs, Tensor) and outputs.ndim == 2 and outputs.shape[1] > 1
-        if has_scores and _are_labels(targets):
-            hits = (outputs.argmax(1) == targets).cpu()[targets.cpu() >= 0]  # `ignore_index` is negative
-        return self._task.loss(outputs, targets).item(), hits
+        return self._tested_model(inputs)
 
     def _pass(
         self, parameters: Tensors, buffers: Tensors, inputs: Tensor, targets: Tensor
@@ -221,7 +244,7 @@ class TaskModel:
             inputs = self._task.transform(inputs, True)
         state = parameters | buffers  # functional_call() stores the buffers that the model replaces here
         state |= {name: state[first] for name, first in self._ties.items() if first in state}
-        outputs = torch.func.functional_call(self._model, state, (inputs,), tie_weights=False)
+        outputs = torch.func.functional_call(self._own.model, state, (inputs,), tie_weights=False)
         loss = self._task.loss(outputs, targets)
         if not isinstance(loss, Tensor) or loss.ndim != 0:
             found = (
@@ -232,7 +255,23 @@ class TaskModel:
 
     def _explain(self, error: Exception, inputs: Tensor, targets: Tensor) -> NoReturn:
         """Repeats the peers' passes in plain PyTorch, to tell a bug from a limit of vmap."""
-        model = _copy_model(self._task).train()
+        if own_error := self._error_in_plain_pytorch(inputs, targets):
+            failure = f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
+            if self._error_in_plain_pytorch(torch.cat([inputs] * 2, 1), torch.cat([targets] * 2, 1)):
+                raise Error(failure) from own_error
+            raise ConfigError(
+                f"{failure}\nlarger batches work, but a batch is at most trainer.batch_size and the peer's "
+                "shard; if the partition has left so small a shard, use equal-dirichlet or fewer peers"
+            ) from own_error
+        remedy = _USE_FUNCTION
+        if _are_labels(targets[0]) and targets.dtype != torch.int64:  # batched losses accept fewer types
+            remedy = f"if the labels' type {targets.dtype} is the cause, use labels.long(), or else {remedy}"
+        raise ConfigError(
+            f"torch.vmap cannot run the task for {len(inputs)} peers at once; {remedy}\n{_describe(error)}"
+        ) from error
+
+    def _error_in_plain_pytorch(self, inputs: Tensor, targets: Tensor) -> Exception | None:
+        model = _copy_for_training(self._task)
         try:
             for batch, batch_targets in zip(inputs, targets, strict=True):
                 batch = batch.clone()  # the views share one version counter
@@ -241,16 +280,9 @@ class TaskModel:
                 loss = self._task.loss(model(batch), batch_targets)
                 trainable = [value for value in model.parameters() if value.requires_grad]
                 torch.autograd.grad(loss, trainable, allow_unused=True)
-        except Exception as own_error:
-            raise Error(
-                f"the task failed on a training batch of size {inputs.shape[1]}: {_describe(own_error)}"
-            ) from own_error
-        remedy = _USE_FUNCTION
-        if _are_labels(targets[0]) and targets.dtype != torch.int64:  # batched losses accept fewer types
-            remedy = f"if the labels' type {targets.dtype} is the cause, use labels.long(), or else {remedy}"
-        raise ConfigError(
-            f"torch.vmap cannot run the task for {len(inputs)} peers at once; {remedy}\n{_describe(error)}"
-        ) from error
+        except Exception as error:
+            return error
+        return None
 
     @contextlib.contextmanager
     def _checking_shared_state(self) -> Iterator[None]:
@@ -272,39 +304,33 @@ class TaskModel:
             )
         self._has_computed = True
 
-    def _seed(self, seed: int) -> None:
-        if self._device.type == "cpu":
-            torch.default_generator.manual_seed(seed)  # much faster than seeding all devices
-        else:
-            torch.manual_seed(seed)
-
     def _split_weights(self, weights: Tensor) -> Tensors:
         """Returns views of a matrix with one row per peer, with the shapes ``(peers, *parameter.shape)``."""
-        parts = weights.split([value.numel() for value in self._parameters.values()], dim=1)
+        parts = weights.split(self._sizes, dim=1)
         return {
             name: part.view(len(weights), *value.shape)
             for (name, value), part in zip(self._parameters.items(), parts, strict=True)
         }
 
-    def _split_buffers(self, data: bytearray, peers: int) -> Tensors:
+    def _split_buffers(self, data: Tensor) -> Tensors:
         """Returns copies of the buffers, with the shapes ``(peers, *buffer.shape)``."""
-        if not data:
+        if not self._buffers:
             return {}
-        matrix = torch.frombuffer(data, dtype=torch.uint8).view(peers, -1).to(self._device)
+        peers, matrix = len(data), data.to(self._device)
         parts = matrix.split([value.nbytes for value in self._buffers.values()], dim=1)
         return {
             name: part.flatten().clone().view(value.dtype).view(peers, *value.shape)
             for (name, value), part in zip(self._buffers.items(), parts, strict=True)
         }
 
-    def _join_buffers(self, buffers: Tensors, data: bytearray, peers: int) -> None:
+    def _join_buffers(self, buffers: Tensors, data: Tensor) -> None:
         """The inverse of ``_split_buffers()``."""
         parts = []
         for name, value in self._buffers.items():
             if buffers[name].shape[1:] != value.shape or buffers[name].dtype != value.dtype:
                 raise ConfigError(f"the task's model changes the shape or type of {name}; {_USE_FUNCTION}")
-            parts.append(_as_bytes(buffers[name]).view(peers, value.nbytes))
-        torch.frombuffer(data, dtype=torch.uint8).view(peers, -1).copy_(torch.cat(parts, dim=1))
+            parts.append(_as_bytes(buffers[name]).view(len(data), value.nbytes))
+        data.copy_(torch.cat(parts, dim=1))
 
 
 def _check_model(task: Task) -> torch.device:
@@ -339,6 +365,16 @@ def _copy_model(task: Task) -> nn.Module:
         ) from error
 
 
+def _copy_for_training(task: Task) -> nn.Module:
+    """Within a model in training mode, the modules in evaluation mode stay so."""
+    model = _copy_model(task)
+    frozen = [module for module in model.modules() if model.training and not module.training]
+    model.train()  # a model may override it
+    for module in frozen:
+        module.training = False
+    return model
+
+
 def _find_ties(model: nn.Module) -> dict[str, str]:
     """Returns the first name of each tied tensor, by its other names.
 
@@ -356,6 +392,22 @@ def _find_ties(model: nn.Module) -> dict[str, str]:
 
 def _are_labels(targets: Tensor) -> bool:
     return targets.ndim == 1 and not targets.is_floating_point() and not targets.is_complex()
+
+
+def _accuracy(outputs: Any, targets: Tensor) -> float:
+    """Returns NaN unless the outputs are the scores of classes."""
+    has_scores = isinstance(outputs, Tensor) and outputs.ndim == 2 and outputs.shape[1] > 1
+    if not has_scores or not _are_labels(targets):
+        return math.nan
+    labelled = int((targets >= 0).sum())  # `ignore_index` is negative
+    return int((outputs.argmax(1) == targets).sum()) / labelled if labelled else math.nan
+
+
+def _as_rows(data: bytearray, peers: int) -> Tensor:
+    """Returns a view of the bytes, with a row for each peer."""
+    if not data:
+        return torch.empty(peers, 0, dtype=torch.uint8, device="cpu")
+    return torch.frombuffer(data, dtype=torch.uint8).view(peers, -1)
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

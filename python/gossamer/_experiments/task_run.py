@@ -52,12 +52,22 @@ class TaskRun:
             warnings.warn(config.unused_warning, stacklevel=5)
         config.prepare_output(str(directory), self._run.force)
 
-    def simulate(self, network: Network, directory: Path, on_progress: Callable[[int, float], None]) -> None:
-        """Trains all peers. ``on_progress`` gets their total steps and the virtual seconds."""
+    def simulate(
+        self,
+        network: Network,
+        directory: Path,
+        on_start: Callable[[str], None],
+        on_progress: Callable[[int, float], None],
+    ) -> None:
+        """Trains all peers.
+
+        ``on_start`` gets a sentence that says in which way, and ``on_progress`` the peers' total steps and
+        the virtual seconds.
+        """
         from .task_model import open_task  # imports PyTorch
 
         with open_task(self._task) as model:
-            self._load_config().simulate(model, network, str(directory), on_progress)
+            self._load_config().simulate(model, network, str(directory), on_start, on_progress)
 
     def run_peer(self, directory: Path) -> None:
         """Trains the peer of this process. Raises SystemExit if it has stopped on request."""

@@ -8,38 +8,12 @@
 #include <utility>
 #include <vector>
 
-#include "kernels/convert.h"
 #include "runtime/config/composition.h"
 #include "runtime/group/data_plane/data_plane.h"
 #include "runtime/group/data_plane/session_state.pb.h"
 
 namespace gossamer {
 namespace {
-
-constexpr std::size_t kSampleRunLength = 256;
-constexpr std::size_t kSampleRuns = 32;
-constexpr std::uint64_t kStepsPerSample = 16;
-
-// Copies evenly spaced runs of weights, or all weights of a small model.
-void sample_weights(Stream& stream, VectorView model, std::span<float> sample) {
-  if (sample.size() == model.size()) return read_view(stream, model, sample);
-  const std::size_t stride = model.size() / kSampleRuns;
-  for (std::size_t run = 0; run < kSampleRuns; ++run)
-    read_view(stream, model.subspan(run * stride, kSampleRunLength),
-              sample.subspan(run * kSampleRunLength, kSampleRunLength));
-}
-
-// Equals the root mean square for normally distributed weights. Unlike that, it ignores a few huge constants,
-// such as a mask, and it also ignores the zeros of unused or pruned weights.
-double typical_magnitude(std::vector<float> weights) {
-  constexpr double kShareWithinOneSigma = 0.68;
-  std::erase_if(weights, [](float weight) { return weight == 0 || !std::isfinite(weight); });
-  if (weights.empty()) return 0;
-  const auto rank = static_cast<std::ptrdiff_t>(kShareWithinOneSigma * static_cast<double>(weights.size()));
-  const auto quantile = weights.begin() + rank;
-  std::ranges::nth_element(weights, quantile, {}, [](float weight) { return std::abs(weight); });
-  return std::abs(*quantile);
-}
 
 // Names the learning rates that need no remedy.
 std::string describe_stable_lr(const Stabilizer& stabilizer) {
@@ -49,35 +23,9 @@ std::string describe_stable_lr(const Stabilizer& stabilizer) {
 
 }  // namespace
 
-std::string Stability::recommend_lower_lr_or(const Remedy& candidate) const {
-  return recommend_("lower the learning rate", {candidate});
-}
-
-// Names the changes that keep the models closer together.
-std::string Stability::advice_against_distance() const {
-  if (has_gossip_fragments(options_))
-    return "fragments raise the distance, above all with skewed shards, so lower "
-           "`synchronization.fragments`, "
-           "give every peer a random sample of all data, or lower the learning rate";
-  if (options_.synchronization.local_steps > 1)
-    return "lower synchronization.local_steps or the learning rate";
-  if (options_.synchronization.mode == Synchronization::stale)
-    return recommend_lower_lr_or(set_key("synchronization.mode", "sync"));
-  if (is_free_running(options_)) return recommend_lower_lr_or(set_key("algorithm", "auto"));
-  if (options_.tuned) return recommend_lower_lr_or(set_key("algorithm", "all-reduce"));
-  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
-  if (algorithm && algorithm->lossy_codecs && algorithm->find_option("step_size")) {
-    if (options_.mixing.options.contains("step_size"))
-      return "set mixing.step_size to auto, or compress less";
-    return "compress less, or lower the learning rate";
-  }
-  return "lower the learning rate, or use a topology that mixes faster";
-}
-
 void Stability::reserve(std::size_t size) {
   if (data_.exchanges_gradients()) return;
-  sample_ =
-      Buffer<float>(&data_.stream(), std::min(size, kSampleRuns * kSampleRunLength), Placement::pinned_host);
+  sample_ = Buffer<float>(&data_.stream(), weight_sample_size(size), Placement::pinned_host);
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.
@@ -101,13 +49,13 @@ DivergenceMonitor::ModelSize Stability::measure_model() const {
 Result<> Stability::begin_round(double lr) {
   if (data_.is_excluded()) return {};
   judge_round();
-  if (monitor_.has_diverged()) return divergence();
+  if (monitor_.has_diverged()) return messages_.error(monitor_);
   const LockedEngine engine = data_.lock();
   if (stabilizer_.stage() > 0) engine->announce_stage(stabilizer_.stage());
   if (position_.step >= next_sample_step_ && !rounds_before_sample_) {
     sample_weights(data_.stream(), data_.model(), sample_.span());
     rounds_before_sample_ = engine->rounds_closed();
-    next_sample_step_ = (position_.step / kStepsPerSample + 1) * kStepsPerSample;
+    next_sample_step_ = next_weight_sample_step(position_.step);
   }
   const std::uint32_t fragments = fragment_schedule(options_).count_in(engine->next_round());
   pending_ = PendingRound{.round = {.step = position_.job_step(), .fragments = fragments}, .lr = lr};
@@ -122,8 +70,7 @@ void Stability::read_round() {
   pending_->is_read = true;
   if (!rounds_before_sample_ || engine->rounds_closed() == *rounds_before_sample_) return;
   rounds_before_sample_.reset();
-  const double magnitude = typical_magnitude({sample_.span().begin(), sample_.span().end()});
-  model_norm_ = magnitude * std::sqrt(static_cast<double>(data_.model().size()));
+  model_norm_ = estimate_model_norm(sample_.span(), data_.model().size());
 }
 
 void Stability::judge_round() {
@@ -137,8 +84,7 @@ void Stability::judge_round() {
     stabilizer_.react(monitor_, last.lr, last.heard_stage);
     if (log_ && stabilizer_.stage() != stage_before) report_remedy();
   } else if (log_ && monitor_.is_growing() && !std::exchange(reported_alarm_, true)) {
-    log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
-               advice_against_distance());
+    log_->warn("{}", messages_.growth_warning());
   }
 }
 
@@ -154,7 +100,7 @@ void Stability::report_remedy() const {
             describe_stable_lr(stabilizer_));
       else
         log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
-                   recommend_lower_lr_or(set_key("algorithm", "auto")));
+                   messages_.recommend_lower_lr_or(set_key("algorithm", "auto")));
       break;
     case Stabilizer::Remedy::midpoints:
       log_->warn(
@@ -164,7 +110,7 @@ void Stability::report_remedy() const {
     case Stabilizer::Remedy::waiting_again:
       log_->warn(
           "the peers' models are still far apart, and the run fails if their distances keep growing; {}",
-          recommend_lower_lr_or(set_key("algorithm", "all-reduce")));
+          messages_.recommend_lower_lr_or(set_key("algorithm", "all-reduce")));
       break;
   }
 }
@@ -173,10 +119,7 @@ std::optional<std::string> Stability::take_drift_warning(double consensus_distan
   const double slice_share = static_cast<double>(data_.model().size()) / static_cast<double>(parameters);
   monitor_.observe_consensus(consensus_distance * std::sqrt(slice_share));
   if (!monitor_.is_drifting() || std::exchange(reported_drift_, true)) return std::nullopt;
-  return fmt::format(
-      "the local models are drifting apart, which costs quality\n"
-      "up to step {}, their distance has stayed above a fifth of the model's norm\n{}",
-      position_.job_step(), advice_against_distance());
+  return messages_.drift_warning(position_.job_step());
 }
 
 std::optional<std::uint64_t> Stability::judge_final_model() {
@@ -187,14 +130,7 @@ std::optional<std::uint64_t> Stability::judge_final_model() {
 
 Failure Stability::give_up(std::uint64_t healthy_step) {
   monitor_.give_up(healthy_step);
-  return divergence();
-}
-
-Failure Stability::divergence() const {
-  const std::string_view finding = monitor_.is_far_apart()
-                                       ? "the peers' models are far apart, and their distances keep growing"
-                                       : "the weights have exploded";
-  return fail(Errc::diverged, fmt::format("{}; {}", finding, advice_against_distance()));
+  return messages_.error(monitor_);
 }
 
 void Stability::forget_model() {

@@ -14,6 +14,7 @@
 #include "base/state_archive.h"
 #include "gossip/update/stabilizer.h"
 #include "kernels/buffer.h"
+#include "runtime/group/data_plane/divergence.h"
 #include "runtime/group/data_plane/position.h"
 #include "runtime/group/data_plane/session_options.h"
 
@@ -29,7 +30,7 @@ class Stability {
         position_(position),
         data_(data),
         log_(session.log),
-        recommend_(session.recommend) {}
+        messages_(session.exchange, session.recommend) {}
 
   // Allocates the sample of a model with `size` elements. REQUIRES: the engine's lock is held.
   void reserve(std::size_t size);
@@ -80,16 +81,13 @@ class Stability {
 
   bool has_remedies() const;
   DivergenceMonitor::ModelSize measure_model() const;
-  std::string advice_against_distance() const;
-  std::string recommend_lower_lr_or(const Remedy& candidate) const;
   void report_remedy() const;
-  Failure divergence() const;
 
   const ExchangeOptions& options_;
   const SessionPosition& position_;
   DataPlane& data_;
   Log* const log_;
-  const Recommend& recommend_;
+  const DivergenceMessages messages_;
   DivergenceMonitor monitor_;
   Stabilizer stabilizer_;
   std::optional<PendingRound> pending_;

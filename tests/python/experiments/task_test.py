@@ -47,13 +47,13 @@ def in_empty_directory(tmp_path, monkeypatch):
 
 @pytest.fixture
 def calls(monkeypatch):
-    """Records the batches of each call of vmap, as a matrix with one row of sample indices per peer."""
+    """Records each request for gradients, as a matrix with one row of sample indices per peer."""
     recorded = []
     compute = TaskModel.compute_gradients
 
-    def record(self, peers, buffers, rows, seed):
-        recorded.append(torch.frombuffer(rows, dtype=torch.int64).view(peers, -1).clone())
-        return compute(self, peers, buffers, rows, seed)
+    def record(self, batch, buffers, rows, seeds):
+        recorded.append(torch.frombuffer(rows, dtype=torch.int64).view(len(seeds), -1).clone())
+        return compute(self, batch, buffers, rows, seeds)
 
     monkeypatch.setattr(TaskModel, "compute_gradients", record)
     return recorded
@@ -235,6 +235,56 @@ def test_backward_pass_of_every_peer_equals_plain_pytorch(build, calls):
             cross_entropy(replica(TRAIN[0][batch]), TRAIN[1][batch]).backward()
             optimizer.step()
         assert_close(tensors, dict(replica.named_parameters()) | dict(replica.named_buffers()))
+
+
+def by_token(scores, targets):
+    return cross_entropy(scores.flatten(0, 1), targets.flatten())
+
+
+@pytest.mark.parametrize(
+    "finish, loss",
+    [
+        (lambda scores: scores, by_token),
+        (
+            lambda scores: scores.flatten(0, 1),
+            lambda scores, targets: cross_entropy(scores, targets.flatten()),
+        ),
+        (lambda scores: scores.transpose(0, 1), lambda scores, targets: by_token(scores, targets.T)),
+        (
+            lambda scores: {"scores": scores, "unused": None, "constant": torch.tensor(2.0)},
+            lambda outputs, targets: by_token(outputs["scores"], targets) + outputs["constant"],
+        ),
+        (
+            lambda scores: (scores, scores.var()),
+            lambda outputs, targets: by_token(outputs[0], targets) + outputs[1],
+        ),
+    ],
+    ids=["batch-first", "flat", "time-first", "dict", "statistic"],
+)
+def test_test_loss_is_that_of_the_whole_test_set(finish, loss):
+    tokens = torch.randint(8, (2500, 4))
+    targets = tokens.clone()
+    targets[:1200, 0], targets[:1200, 1:] = 0, -100  # the first samples have one hard target each
+    targets[-600:] = -100  # the last batch has none
+    model = nn.Sequential(nn.Embedding(8, 8), Apply(finish))
+    task = Task(model, loss, (tokens, tokens), (tokens, targets))
+    results, saved = train(task, trainer={"steps": 10, "optimizer": {"learning_rate": 1}}, **D_PSGD)
+    model.load_state_dict(saved["model"])
+    assert results.runs.test_loss[0] == pytest.approx(loss(model(tokens), targets).item(), rel=1e-5)
+
+
+@pytest.mark.parametrize("is_training", [True, False])
+def test_batch_norm_stays_in_evaluation_mode_within_a_model_that_trains(is_training):
+    model = mlp(nn.BatchNorm1d(8), nn.BatchNorm1d(8)).train(is_training)
+    model[1].eval()
+    tensors = train(task_of(model), trainer={"steps": 3}, **D_PSGD)[1]["model"]
+    assert tensors["1.running_mean"].any() != is_training
+    assert tensors["2.running_mean"].any()
+
+
+def test_shard_that_is_too_small_for_the_model_names_the_partition():
+    with pytest.raises(ConfigError, match=r"batch of size 1: .*\n.*the partition"):
+        gossamer.simulate(task_of(mlp(nn.BatchNorm1d(8))), len(TRAIN[0]), trainer={"steps": 1}, **D_PSGD)
 
 
 def test_evaluations_under_autocast_use_the_current_weights():

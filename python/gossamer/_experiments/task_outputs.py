@@ -1,0 +1,55 @@
+"""Computes a model's outputs for a whole test set, with the activations of only one batch at a time.
+
+A loss with ignored targets or weights is not the mean of its values on batches, so it needs all outputs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.utils._pytree import tree_flatten, tree_unflatten
+
+_BATCH_SIZE = 1024
+_FIRST_BATCH_SIZE = 2  # differs from the next one's, so that the shapes show the dimension of the samples
+
+
+class _CannotJoinError(Exception):
+    """An output of several batches does not tell that of all their samples."""
+
+
+def predict_all(predict: Callable[[Tensor], Any], indices: Tensor) -> Any:
+    """Returns ``predict(indices)``, from smaller batches if their outputs can be joined."""
+    if len(indices) <= _BATCH_SIZE:
+        return predict(indices)
+    batches = [indices[:_FIRST_BATCH_SIZE], *indices[_FIRST_BATCH_SIZE:].split(_BATCH_SIZE)]
+    try:
+        return _join([predict(batch) for batch in batches], [len(batch) for batch in batches])
+    except _CannotJoinError:
+        pass  # frees the batches' outputs
+    return predict(indices)
+
+
+def _join(outputs: list[Any], sizes: list[int]) -> Any:
+    leaves, structures = zip(*map(tree_flatten, outputs), strict=True)
+    if any(structure != structures[0] for structure in structures):
+        raise _CannotJoinError
+    joined = [_join_leaf(parts, sizes) for parts in zip(*leaves, strict=True)]
+    return tree_unflatten(joined, structures[0])
+
+
+def _join_leaf(parts: tuple[Any, ...], sizes: list[int]) -> Tensor | None:
+    if all(part is None for part in parts):
+        return None
+    if not all(isinstance(part, Tensor) for part in parts):
+        raise _CannotJoinError
+    first: Tensor = parts[0]
+    if all(torch.equal(part, first) for part in parts):  # such as a penalty on the weights
+        return first
+    for dimension, length in enumerate(first.shape):
+        before, after = first.shape[:dimension], first.shape[dimension + 1 :]
+        if [part.shape for part in parts] == [(*before, length * size / sizes[0], *after) for size in sizes]:
+            return torch.cat(parts, dimension)
+    raise _CannotJoinError

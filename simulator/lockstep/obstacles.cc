@@ -1,0 +1,76 @@
+// Decides which runs can advance in lockstep.
+#include <fmt/format.h>
+
+#include "gossip/algorithms.h"
+#include "runtime/config/composition.h"
+#include "simulator/lockstep/lockstep.h"
+#include "simulator/lockstep/step_clock.h"
+
+namespace gossamer::sim {
+namespace {
+
+bool has_faults(const FaultPlan& faults) {
+  return faults.loss > 0 || faults.duplicate > 0 || faults.reorder > 0 || faults.reject > 0 ||
+         faults.reset > 0 || faults.broken_puts > 0 || !faults.partitions.empty() || !faults.pauses.empty() ||
+         !faults.crashes.empty() || !faults.late_starts.empty() || !faults.broken_links.empty() ||
+         !faults.closed_ports.empty();
+}
+
+bool has_test_hooks(const SimulationSetup& setup) {
+  return setup.verify_replicas || !setup.disks.empty() || !setup.export_faults.empty() || setup.wrap ||
+         setup.observer != nullptr;
+}
+
+// A step must consist of a computation, and of at most one round for which it waits.
+std::string_view obstacle_in_exchange(const RunConfig& run) {
+  const SynchronizationOptions& schedule = run.synchronization;
+  if (schedule.mode != Synchronization::sync) return "is not synchronous";
+  if (run.tuned) return "has a tuned preset";
+  if (run.membership.mode != MembershipMode::fixed) return "is elastic";
+  if (run.topology.peers < 2) return "has only one peer";
+  if (schedule.backup_workers > 0) return "has backup workers";
+  if (schedule.exact_steps > 0) return "has an exact start";
+  if (schedule.fragments > 1) return "exchanges fragments";
+  if (run.overlap != Overlap::none || run.mixing.order != MixingOrder::adapt_then_combine)
+    return "overlaps its exchanges with its steps";
+  return {};
+}
+
+// Nothing but the rounds may pass between the peers.
+std::string_view obstacle_in_training(const RunConfig& run) {
+  const TrainerOptions& training = run.trainer;
+  if (run.balance.enabled()) return "balances its batches";
+  if (run.mixing.optimizer_state_every > 0) return "averages the optimizer's state";
+  if (training.adapt_every > 0) return "adapts its local steps";
+  if (training.time > Duration::zero()) return "has a time limit";
+  if (!training.start_from.empty()) return "starts from a checkpoint";
+  if (training.optimizer.clip > 0) return "clips its gradients";
+  const bool estimates_scale = training.optimizer.lr_scale == 0 && max_lr_scale(run, run.topology.peers) > 1;
+  if (training.optimizer.name == "adamw" && estimates_scale) return "estimates a scale for AdamW's rate";
+  return {};
+}
+
+}  // namespace
+
+std::string obstacle_to_lockstep(const SimulationSetup& setup) {
+  if (has_faults(setup.faults)) return "the run has faults";
+  if (has_test_hooks(setup)) return "a test observes the engine";
+  if (find_algorithm(setup.run.algorithm) == nullptr || is_custom(setup.run))
+    return "the algorithm is not built in";
+  for (const std::string_view obstacle : {obstacle_in_exchange(setup.run), obstacle_in_training(setup.run)})
+    if (!obstacle.empty()) return fmt::format("the run {}", obstacle);
+  if (const std::string_view obstacle = obstacle_to_step_clock(setup.network); !obstacle.empty())
+    return fmt::format("the network has {}", obstacle);
+  return {};
+}
+
+std::string describe_fastest_way(const SimulationSetup& setup) {
+  const std::string obstacle = obstacle_to_lockstep(setup);
+  return obstacle.empty() ? "simulating in lockstep" : "simulating on the engine, because " + obstacle;
+}
+
+Result<SimulationOutcome> simulate_fastest_way(const SimulationSetup& setup) {
+  return obstacle_to_lockstep(setup).empty() ? simulate_in_lockstep(setup) : simulate(setup);
+}
+
+}  // namespace gossamer::sim

@@ -1,0 +1,43 @@
+#include "simulator/lockstep/peer_threads.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <vector>
+
+#include "kernels/buffer.h"
+
+namespace gossamer::sim {
+namespace {
+
+// A pass over this many weights takes longer than waking a thread.
+constexpr std::size_t kWeightsPerGroup = std::size_t{1} << 16;
+
+Result<> work_on_ranks(std::size_t begin, std::size_t end, const PeerThreads::Work& work) {
+  for (auto peer = static_cast<PeerId>(begin); peer < end; ++peer) {
+    const Result<> status = catch_out_of_memory([&] { return work(peer); });
+    if (!status) return fail(fmt::format("peer {}", peer), status.error());
+  }
+  return {};
+}
+
+}  // namespace
+
+PeerThreads::PeerThreads(std::size_t peers, std::size_t model_size, std::size_t threads)
+    : peers_(peers),
+      group_size_(std::max<std::size_t>(kWeightsPerGroup / model_size, 1)),
+      streams_((peers + group_size_ - 1) / group_size_),
+      threads_(std::clamp<std::size_t>(threads, 1, streams_.size())) {}
+
+Result<> PeerThreads::for_each(const Work& work) {
+  std::vector<Result<>> statuses(groups());
+  parallel_for(threads_, groups(), 1, [&](std::size_t first, std::size_t end) {
+    statuses[first] = work_on_ranks(first * group_size_, std::min(end * group_size_, peers_), work);
+  });
+  for (const Result<>& status : statuses) GOSSAMER_TRY(status);
+  return {};
+}
+
+Result<> PeerThreads::for_each_in_turn(const Work& work) const { return work_on_ranks(0, peers_, work); }
+
+}  // namespace gossamer::sim

@@ -1,0 +1,44 @@
+// Runs the same work for every peer of a simulation, on all cores.
+//
+// Consecutive ranks form a *group*, which one thread handles at a time. Its peers can therefore share a
+// stream and temporary memory. The groups do not depend on the number of threads, and so neither do the
+// results.
+#pragma once
+
+#include <cstddef>
+#include <deque>
+#include <functional>
+
+#include "base/ids.h"
+#include "base/memory.h"
+#include "base/result.h"
+#include "kernels/parallel.h"
+
+namespace gossamer::sim {
+
+class PeerThreads {
+ public:
+  using Work = std::function<Result<>(PeerId)>;
+
+  // `model_size` is the number of parameters. It decides how many peers are worth a thread.
+  PeerThreads(std::size_t peers, std::size_t model_size, std::size_t threads);
+
+  std::size_t peers() const { return peers_; }
+  std::size_t groups() const { return streams_.size(); }
+  std::size_t group_of(PeerId peer) const { return peer / group_size_; }
+  Stream& stream(PeerId peer) { return streams_[group_of(peer)]; }
+
+  // Returns the failure of the lowest rank, and names that peer in it. Some others may then have been
+  // skipped.
+  Result<> for_each(const Work& work);
+  // The same on the calling thread.
+  Result<> for_each_in_turn(const Work& work) const;
+
+ private:
+  const std::size_t peers_;
+  const std::size_t group_size_;
+  std::deque<Stream> streams_;  // by group
+  ThreadedStream threads_;
+};
+
+}  // namespace gossamer::sim

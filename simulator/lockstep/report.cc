@@ -1,0 +1,173 @@
+#include "simulator/lockstep/report.h"
+
+#include <algorithm>
+#include <functional>
+#include <utility>
+
+#include "base/text.h"
+#include "gossip/algorithms.h"
+#include "runtime/config/check_run.h"
+#include "runtime/monitoring/collector/speed_advisor.h"
+#include "runtime/monitoring/metrics/bottleneck.h"
+
+namespace gossamer::sim {
+namespace {
+
+constexpr const char* kSimulatedHost = "simulated";
+
+}  // namespace
+
+LockstepReport::LockstepReport(const Setup& setup)
+    : setup_(setup),
+      peers_(setup.topology.peer_count()),
+      aggregator_(setup.run, setup.topology, setup.parameters, setup.log, setup.out, kLockstepTransport),
+      last_record_seconds_(peers_) {
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    last_start_ = std::max(last_start_, setup.clock.costs(peer).started);
+  if (find_algorithm(setup.run.algorithm)->exchanges != Exchanges::model) return;
+  estimate_.emplace(0, [&costs = setup.clock.costs(0)] {
+    return SpeedupEstimate::Counters{static_cast<double>(costs.bytes_sent), seconds(costs.waited)};
+  });
+}
+
+Result<> LockstepReport::open() { return aggregator_.open(RecordWriter::Start::fresh); }
+
+void LockstepReport::add_records(std::vector<messages::Record> records) {
+  const std::uint64_t step = records.front().record.step;
+  records_[step] = {std::move(records), step - std::exchange(last_record_step_, step), peers_};
+}
+
+void LockstepReport::add_point(const CurvePoint& point) {
+  if (point.step == 0) return curve_.push_back(point);
+  points_[point.step] = {point, peers_};
+}
+
+void LockstepReport::time_step(PeerId peer, std::uint64_t steps) {
+  time_record(peer, steps);
+  time_point(steps);
+  if (peer != 0 || !estimate_) return;
+  const PeerCosts& costs = setup_.clock.costs(peer);
+  const Duration computed = costs.computed - std::exchange(estimated_compute_, costs.computed);
+  estimate_->count_step(steps, seconds(costs.elapsed()), seconds(computed), peers_,
+                        timing_period(setup_.run.synchronization));
+}
+
+void LockstepReport::time_record(PeerId peer, std::uint64_t step) {
+  const auto found = records_.find(step);
+  if (found == records_.end()) return;
+  PendingRecords& pending = found->second;
+  const PeerCosts& costs = setup_.clock.costs(peer);
+  IntervalRecord& record = pending.records[peer].record;
+  record.seconds = seconds(costs.elapsed());
+  record.bytes_sent = costs.bytes_sent;
+  record.bytes_received = costs.bytes_received;
+  const auto samples = static_cast<double>(pending.steps_since_last * setup_.samples_per_step[peer]);
+  record.samples_per_s =
+      samples / (record.seconds - std::exchange(last_record_seconds_[peer], record.seconds));
+  if (--pending.untimed > 0) return;
+  // A peer's last payloads may leave after its last step, and count towards it.
+  if (step == setup_.steps) {
+    for (messages::Record& last : pending.records) {
+      last.record.bytes_sent = setup_.clock.costs(last.record.peer).bytes_sent;
+      last.record.bytes_received = setup_.clock.costs(last.record.peer).bytes_received;
+    }
+  }
+  write(std::move(records_.extract(found).mapped().records));
+}
+
+// A point has the time at which the slowest peer completes its step.
+void LockstepReport::time_point(std::uint64_t step) {
+  const auto found = points_.find(step);
+  if (found == points_.end() || --found->second.untimed > 0) return;
+  CurvePoint& point = curve_.emplace_back(points_.extract(found).mapped().point);
+  point.seconds = seconds(setup_.clock.elapsed() - last_start_);
+  const double share = 1 / static_cast<double>(peers_);
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    point.bytes_per_peer += static_cast<double>(setup_.clock.costs(peer).bytes_sent) * share;
+}
+
+void LockstepReport::write(std::vector<messages::Record> records) {
+  for (PeerId peer = 0; peer < peers_ && status_; ++peer)
+    status_ = aggregator_.add_record(peer, std::move(records[peer]));
+  for (const Status& interval : aggregator_.intervals()) {
+    if (!first_loss_) first_loss_ = interval.loss;
+    latest_ = interval;
+  }
+}
+
+void LockstepReport::warn_about_drift(const std::string& warning) {
+  setup_.log.warn("{}", warning);
+  aggregator_.add_incident({Incident::Kind::drift, 0, warning, latest_.step, latest_.elapsed_s});
+}
+
+void LockstepReport::add_costs(PeerSummary& summary) const {
+  const PeerCosts& costs = setup_.clock.costs(summary.peer);
+  summary.host = kSimulatedHost;
+  summary.bytes_sent = costs.bytes_sent;
+  summary.bytes_received = costs.bytes_received;
+  summary.wall_s = seconds(costs.elapsed());
+  summary.compute_s = seconds(costs.computed);
+  summary.wait_s = seconds(costs.waited);
+  summary.phases[std::string(phase_name(RunPhase::training))] = summary.wall_s;
+}
+
+// Returns the reports from which a real run finds its bottleneck, with means over all steps.
+std::map<PeerId, StatusReport> LockstepReport::describe_speeds() const {
+  std::map<PeerId, StatusReport> reports;
+  const auto steps = static_cast<double>(setup_.steps);
+  for (PeerId peer = 0; peer < peers_; ++peer) {
+    const PeerCosts& costs = setup_.clock.costs(peer);
+    const double elapsed = seconds(costs.elapsed());
+    reports[peer] = {.step_s = elapsed / steps,
+                     .compute_s = seconds(costs.computed) / steps,
+                     .waiting_share = seconds(costs.waited) / elapsed,
+                     .sending_share = seconds(costs.sending) / elapsed,
+                     .busiest_share = seconds(costs.busiest_sending) / elapsed,
+                     .busiest_link = costs.busiest_link};
+  }
+  return reports;
+}
+
+// The job ends with the last step of the slowest peer.
+Accounts LockstepReport::accounts() const {
+  Duration end{};
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    end = std::max(end, setup_.clock.costs(peer).started + setup_.clock.costs(peer).elapsed());
+  Accounts all{.age_s = seconds(end)};
+  for (PeerId peer = 0; peer < peers_; ++peer) {
+    const PeerCosts& costs = setup_.clock.costs(peer);
+    Account account{.peer = peer,
+                    .bytes_sent = costs.bytes_sent,
+                    .bytes_received = costs.bytes_received,
+                    .micro_batches = setup_.steps * setup_.run.trainer.gradient_accumulation_steps,
+                    .last_step = setup_.steps};
+    account.seconds_of(TimeUse::start) = seconds(costs.started);
+    account.seconds_of(TimeUse::computing) = seconds(costs.computed);
+    account.seconds_of(TimeUse::waiting) = seconds(costs.waited);
+    account.seconds_of(TimeUse::finish) = seconds(end - costs.started - costs.elapsed());
+    all.processes.push_back(account);
+  }
+  return all;
+}
+
+Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const Evaluation& average,
+                                          std::optional<PeerId> server) {
+  for (PeerId peer = 0; peer < peers_; ++peer)
+    GOSSAMER_TRY(aggregator_.add_summary(peer, std::move(peers[peer])));
+  const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
+  if (!warning.empty()) setup_.log.warn("{}", warning);
+
+  const std::map<PeerId, StatusReport> speeds = describe_speeds();
+  const std::string imbalance = describe_imbalance(speeds, setup_.run.trainer.gradient_accumulation_steps,
+                                                   std::bind_front(recommend, std::cref(setup_.run)));
+  std::string verdict = estimate_ ? estimate_->summary() : "";
+  if (!verdict.empty()) {
+    const auto hosts = [](PeerId) { return kSimulatedHost; };
+    verdict += "\n" + describe_bottleneck(speeds, {}, hosts, /*is_asynchronous=*/false, imbalance.empty());
+    verdict += "\n" + estimate_->details();
+  }
+  return aggregator_.finish(average, server, setup_.samples_per_step.front(), 0, verdict, "", accounts(),
+                            imbalance);
+}
+
+}  // namespace gossamer::sim

@@ -1,0 +1,231 @@
+#include "simulator/lockstep/rounds.h"
+
+#include <fmt/format.h>
+
+#include <algorithm>
+#include <utility>
+
+#include "base/check.h"
+#include "gossip/chunk_store.h"
+#include "gossip/chunked_mixer.h"
+#include "kernels/vector.h"
+#include "runtime/config/composition.h"
+
+namespace gossamer::sim {
+
+LockstepRounds::LockstepRounds(const ExchangeOptions& options, const Topology& topology,
+                               const BufferPlan& plan, PeerThreads& threads)
+    : options_(options),
+      topology_(topology),
+      chunks_(plan.chunks(0)),
+      threads_(threads),
+      uses_graph_(find_algorithm(options.algorithm)->uses_graph) {}
+
+Result<> LockstepRounds::start(const Layout& layout, std::span<const float> model) {
+  groups_.resize(threads_.groups());
+  for (Group& group : groups_) {
+    GOSSAMER_TRY_ASSIGN(group.codec, compose_codec(options_));
+  }
+  const MixerSetup common = mixer_setup(options_, 0, topology_, *groups_.front().codec, layout);
+  members_.reserve(threads_.peers());
+  for (PeerId rank = 0; rank < threads_.peers(); ++rank)
+    members_.push_back({.mixer = nullptr, .norms = {threads_.stream(rank), chunks_.size()}});
+
+  GOSSAMER_TRY(threads_.for_each([&](PeerId rank) -> Result<> {
+    const Group& group = groups_[threads_.group_of(rank)];
+    MixerSetup setup = common;
+    setup.self = rank;
+    setup.compressor = group.codec.get();
+    setup.stream = &threads_.stream(rank);
+    setup.pool = group.pool;
+    const auto make = [&](const Bucket& chunk) {
+      setup.layout = &chunk.layout;
+      return compose_mixer(options_, setup);
+    };
+    GOSSAMER_TRY_ASSIGN(members_[rank].mixer, make_chunked_mixer(chunks_, make, fragment_schedule(options_)));
+    members_[rank].mixer->start(model);
+    return {};
+  }));
+  traits_ = members_.front().mixer->traits();
+  return {};
+}
+
+void LockstepRounds::correct_gradient(PeerId peer, std::span<float> gradient, double learning_rate) {
+  const RoundInfo info{.round = round_, .learning_rate = learning_rate};
+  members_[peer].mixer->gradient(threads_.stream(peer), info, gradient);
+}
+
+Result<std::vector<SentPayload>> LockstepRounds::run(const Vectors& vectors, double learning_rate) {
+  for (std::uint32_t chunk = 0; chunk < chunks_.size(); ++chunk)
+    GOSSAMER_TRY(run_chunk(chunk, vectors, learning_rate));
+  for (Member& member : members_) {
+    GOSSAMER_TRY(member.norms.read());
+    member.norms.corrections_applied();
+  }
+  ++round_;
+  const std::size_t usual_count = sent_.size();
+  std::vector<SentPayload> sent = std::exchange(sent_, {});
+  sent_.reserve(usual_count);
+  return sent;
+}
+
+Result<> LockstepRounds::run_chunk(std::uint32_t chunk, const Vectors& vectors, double learning_rate) {
+  GOSSAMER_TRY(
+      threads_.for_each([&](PeerId rank) { return begin_chunk(rank, chunk, vectors(rank), learning_rate); }));
+  while (deliver(chunk)) GOSSAMER_TRY(threads_.for_each([this](PeerId rank) { return receive(rank); }));
+  for (const Member& member : members_)
+    GOSSAMER_CHECK(member.is_done && member.inbox.empty(), "the peers' plans of a round do not match");
+  return {};
+}
+
+Result<> LockstepRounds::begin_chunk(PeerId rank, std::uint32_t chunk, std::span<float> vector,
+                                     double learning_rate) {
+  Member& member = members_[rank];
+  const bool keeps_edges = topology_.period() == 1 && round_ > 0;
+  if (chunk == 0 && !keeps_edges) {
+    member.hops.resize(traits_.hops);
+    for (std::uint32_t hop = 0; uses_graph_ && hop < traits_.hops; ++hop)
+      member.hops[hop] = topology_.at(round_ * traits_.hops + hop, rank);
+  }
+  member.info = {.round = round_,
+                 .self = rank,
+                 .peers = members_.size(),
+                 .edges = &member.hops.front(),
+                 .learning_rate = learning_rate,
+                 .chunk = chunk,
+                 .later_hops = std::span(member.hops).subspan(1),
+                 .squared_norm = member.norms.accumulator(chunk)};
+  member.values = vector.subspan(chunks_[chunk].offset, chunks_[chunk].layout.size());
+  member.phase = 0;
+  member.is_done = false;
+  return set_plan(rank, member.mixer->begin(threads_.stream(rank), member.info, member.values));
+}
+
+// Encodes the payloads of a phase, and ends the chunk if the phase awaits nothing.
+Result<> LockstepRounds::set_plan(PeerId rank, Plan plan) {
+  Member& member = members_[rank];
+  ++member.phase;
+  for (Outgoing& what : plan.send) {
+    if (what.to.empty()) continue;
+    const auto is_free = [](const auto& encoding) { return encoding->readers == 0; };
+    auto free = std::ranges::find_if(member.encodings, is_free);
+    if (free == member.encodings.end()) {
+      free = member.encodings.insert(free, std::make_unique<Encoding>());
+      (*free)->memory = AlignedBuffer<std::byte>(aligned(member.mixer->payload_capacity()));
+    }
+    Encoding& encoding = **free;
+    GOSSAMER_TRY_ASSIGN(const Encoded encoded, member.mixer->encode(threads_.stream(rank), member.info, what,
+                                                                    encoding.memory.span()));
+    encoding.header = {.codec = static_cast<std::uint8_t>(encoded.codec),
+                       .sender = rank,
+                       .phase = what.phase,
+                       .kind = what.kind,
+                       .round = round_,
+                       .count = encoded.count,
+                       .used = encoded.used};
+    encoding.readers = what.to.size();
+    encoding.to = std::move(what.to);
+    member.outbox.push_back(&encoding);
+  }
+  member.plan = std::move(plan);
+  if (member.plan.await.empty() && !member.plan.continues) apply_result(rank);
+  return {};
+}
+
+// Hands the new payloads to their receivers. Returns whether any peer can continue.
+bool LockstepRounds::deliver(std::uint32_t chunk) {
+  bool has_changed = false;
+  bool is_done = true;
+  for (Member& member : members_) {
+    const bool awaits_nothing = !member.is_done && member.plan.await.empty();
+    if (!member.outbox.empty() || !member.used.empty() || awaits_nothing) has_changed = true;
+    if (!member.is_done) is_done = false;
+    for (Encoding* encoding : member.used) --encoding->readers;
+    member.used.clear();
+    for (Encoding* encoding : member.outbox) {
+      const PayloadHeader& header = encoding->header;
+      for (const PeerId to : encoding->to) {
+        members_[to].inbox.push_back({{header.sender, header.phase}, encoding, sent_.size()});
+        sent_.push_back(
+            {.from = header.sender, .to = to, .chunk = chunk, .sent_in = member.phase, .bytes = header.used});
+      }
+    }
+    member.outbox.clear();
+  }
+  return has_changed && !is_done;
+}
+
+// Mixes the payloads of the peer's phase if all have arrived.
+Result<> LockstepRounds::receive(PeerId rank) {
+  Member& member = members_[rank];
+  std::vector<Await>& awaits = member.plan.await;
+  if (member.is_done || member.inbox.size() < awaits.size()) return {};
+  if (!std::ranges::is_sorted(awaits)) std::ranges::sort(awaits);
+  if (!std::ranges::is_sorted(member.inbox, {}, &Received::key))
+    std::ranges::sort(member.inbox, {}, &Received::key);
+  if (!std::ranges::includes(member.inbox, awaits, {}, &Received::key)) return {};
+
+  std::vector<Arrival> arrivals;
+  arrivals.reserve(awaits.size());
+  std::erase_if(member.inbox, [&](const Received& received) {
+    if (arrivals.size() == awaits.size() || received.key != awaits[arrivals.size()]) return false;
+    Encoding& encoding = *received.encoding;
+    const std::span<const std::byte> bytes = encoding.memory.span().first(encoding.header.used);
+    arrivals.push_back({received.key.from, encoding.header, bytes});
+    sent_[received.index].used_in = member.phase;
+    member.used.push_back(&encoding);
+    note_sender(member, received.key.from);
+    return true;
+  });
+  if (const Result<> mixed = mix(rank, arrivals); !mixed)
+    return fail(fmt::format("exchange {}", round_), mixed.error());
+  return {};
+}
+
+Result<> LockstepRounds::mix(PeerId rank, std::span<const Arrival> arrivals) {
+  Member& member = members_[rank];
+  Stream& stream = threads_.stream(rank);
+  if (!traits_.mixes_in_one_pass) {
+    GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->arrived(stream, member.info, arrivals));
+    return set_plan(rank, std::move(plan));
+  }
+  GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->mix(stream, member.info, arrivals, member.values));
+  if (!plan.send.empty() || !plan.await.empty() || plan.continues) return set_plan(rank, std::move(plan));
+  member.norms.mark_accumulated(member.info.chunk);
+  member.is_done = true;
+  return {};
+}
+
+void LockstepRounds::apply_result(PeerId rank) {
+  Member& member = members_[rank];
+  Stream& stream = threads_.stream(rank);
+  Scratch add(groups_[threads_.group_of(rank)].pool, &stream, member.values.size());
+  const Affine affine = member.mixer->result(stream, member.info, add.span()).value();
+  const bool needs_measuring = !affine.squared_norm && !affine.norm_accumulated;
+  if (needs_measuring && affine.a == 1) {
+    add_correction(stream, {add.span()}, member.values, member.values, member.info.squared_norm);
+  } else {
+    if (needs_measuring) add_correction(stream, {add.span()}, {}, {}, member.info.squared_norm);
+    affine_apply(stream, affine.a, add.span(), member.values);
+  }
+  if (affine.squared_norm)
+    member.norms.set(member.info.chunk, *affine.squared_norm);
+  else
+    member.norms.mark_accumulated(member.info.chunk);
+  member.is_done = true;
+}
+
+void LockstepRounds::note_sender(Member& member, PeerId sender) const {
+  auto entry = std::ranges::lower_bound(member.heard, sender, {}, &LastRound::sender);
+  if (entry == member.heard.end() || entry->sender != sender) entry = member.heard.insert(entry, {sender});
+  entry->round = round_;
+}
+
+std::map<PeerId, std::uint64_t> LockstepRounds::staleness(PeerId peer) const {
+  std::map<PeerId, std::uint64_t> rounds;
+  for (const LastRound& last : members_[peer].heard)
+    rounds.emplace_hint(rounds.end(), last.sender, round_ - 1 - last.round);
+  return rounds;
+}
+
+}  // namespace gossamer::sim

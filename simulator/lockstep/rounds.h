@@ -1,0 +1,114 @@
+// Runs the rounds of a synchronous algorithm for all peers at once.
+//
+// Makes the calls that gossip/mixer.h describes, as an Engine does for a trainer that waits. A payload is
+// encoded once, and its receivers read it where it is. The chunks take turns, so only the payloads of one are
+// in memory.
+#pragma once
+
+#include <cstddef>
+#include <cstdint>
+#include <functional>
+#include <map>
+#include <memory>
+#include <span>
+#include <vector>
+
+#include "base/layout.h"
+#include "base/memory.h"
+#include "base/result.h"
+#include "gossip/correction_norms.h"
+#include "gossip/mixer.h"
+#include "runtime/config/buffer_plan.h"
+#include "runtime/config/options.h"
+#include "simulator/lockstep/peer_threads.h"
+#include "simulator/lockstep/step_clock.h"
+
+namespace gossamer::sim {
+
+class LockstepRounds {
+ public:
+  // Returns the model or the gradient of a peer.
+  using Vectors = std::function<std::span<float>(PeerId)>;
+
+  // The references must outlive this object. REQUIRES: `plan` has one bucket, and mixes in place.
+  LockstepRounds(const ExchangeOptions& options, const Topology& topology, const BufferPlan& plan,
+                 PeerThreads& threads);
+
+  // Creates the mixers for the model that all peers start with. Errors: those of compose_mixer().
+  Result<> start(const Layout& layout, std::span<const float> model);
+
+  const MixerTraits& traits() const { return traits_; }
+  std::size_t payload_capacity() const { return members_.front().mixer->payload_capacity(); }
+  Round completed() const { return round_; }
+
+  // See Mixer::gradient(). Different groups of peers may call it at the same time.
+  void correct_gradient(PeerId peer, std::span<float> gradient, double learning_rate);
+  // Mixes the vectors in place, and returns what the peers have sent. Errors: those of the mixers.
+  Result<std::vector<SentPayload>> run(const Vectors& vectors, double learning_rate);
+
+  const CorrectionNorms& norms(PeerId peer) const { return members_[peer].norms; }
+  // See IntervalRecord::staleness.
+  std::map<PeerId, std::uint64_t> staleness(PeerId peer) const;
+
+ private:
+  // An encoded payload. Its memory is used again once all receivers have mixed it.
+  struct Encoding {
+    AlignedBuffer<std::byte> memory;
+    PayloadHeader header;
+    std::vector<PeerId> to;  // emptied by deliver()
+    std::size_t readers = 0;
+  };
+  // A payload that has reached a receiver.
+  struct Received {
+    Await key;
+    Encoding* encoding = nullptr;
+    std::size_t index = 0;  // into sent_
+  };
+  struct LastRound {
+    PeerId sender = 0;
+    Round round = 0;
+  };
+  struct Member {
+    std::unique_ptr<Mixer> mixer;
+    CorrectionNorms norms;
+    std::vector<Neighbourhood> hops = {};
+    std::vector<std::unique_ptr<Encoding>> encodings = {};
+    std::vector<LastRound> heard = {};  // ordered by sender
+
+    // The state of the current chunk.
+    RoundInfo info = {};
+    std::span<float> values = {};
+    Plan plan = {};
+    std::uint32_t phase = 0;  // counts the plans
+    bool is_done = false;
+    std::vector<Encoding*> outbox = {};
+    std::vector<Received> inbox = {};
+    std::vector<Encoding*> used = {};  // since the last deliver()
+  };
+  struct Group {
+    std::unique_ptr<Compressor> codec;
+    std::shared_ptr<ScratchPool> pool = std::make_shared<ScratchPool>();
+  };
+
+  Result<> run_chunk(std::uint32_t chunk, const Vectors& vectors, double learning_rate);
+  Result<> begin_chunk(PeerId rank, std::uint32_t chunk, std::span<float> vector, double learning_rate);
+  Result<> set_plan(PeerId rank, Plan plan);
+  Result<> receive(PeerId rank);
+  Result<> mix(PeerId rank, std::span<const Arrival> arrivals);
+  void apply_result(PeerId rank);
+  void note_sender(Member& member, PeerId sender) const;
+  bool deliver(std::uint32_t chunk);
+
+  const ExchangeOptions& options_;
+  const Topology& topology_;
+  const std::vector<Bucket>& chunks_;
+  PeerThreads& threads_;
+  const bool uses_graph_;  // if not, its edges may be too many to list
+  MixerTraits traits_;
+  std::vector<Group> groups_;
+  std::vector<Member> members_;  // by rank
+  Round round_ = 0;
+  std::vector<SentPayload> sent_;  // in the current round
+};
+
+}  // namespace gossamer::sim

@@ -136,6 +136,9 @@ class UndeclaredAccumulationCheck(StepCheck):
             )
         self._has_crossed = True
 
+    def gradients_clipped(self, clipping: Clipping) -> None:
+        self._has_crossed = False  # the script has needed that reduction
+
     def gradients_discarded(self) -> None:
         self._has_backward = self._has_crossed = False
 

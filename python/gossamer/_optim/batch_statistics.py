@@ -98,7 +98,7 @@ class BatchStatistics:
         if has_others and any(id(p) not in flat.index and p.grad is not None for p in parameters):
             raise ConfigError(
                 "clip_grad_norm_() got a parameter that is not in the joined model; add it before "
-                "joining, or clip it in a separate call of torch.nn.utils.clip_grad_norm_()"
+                "joining, or call PyTorch's function a second time, with only the parameters outside it"
             )
         if norm_type != 2 and (self._comm.exchange.in_exact_start or not self.is_exact):
             raise ConfigError(

@@ -54,6 +54,7 @@ class TrainingStep:
         sync: Reduces the gradients.
         losses: Attributes logged values to their steps.
         taken: The steps that this process has ended, unlike the worker's count.
+        discards: How often a backward pass or an iteration has found the earlier gradients cleared.
         updated_in_iteration: Whether an optimizer has run in this iteration of an explicit loop.
     """
 
@@ -93,6 +94,7 @@ class TrainingStep:
         self._overflows = OverflowTracker(comm, self.state, optimizers, check_overflow)
         self.losses = LossLog(comm.peer)
         self.taken = 0
+        self.discards = 0
         self.updated_in_iteration = False
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
@@ -592,6 +594,7 @@ class TrainingStep:
         if accumulated is not None:
             self._reject_unannounced_skip(accumulated)
         self.state.discard()
+        self.discards += 1
         self.sync.node.note_discarded()
         for check in self._checks:
             check.gradients_discarded()

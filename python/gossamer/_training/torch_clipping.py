@@ -1,9 +1,10 @@
 """Gives PyTorch's functions for clipping the meaning that they have under DDP, where they see the mean."""
 
+import math
 from collections.abc import Callable
 from typing import Any, NoReturn
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from .._checks.privacy import is_private
 from .._comm.communicator import Communicator
@@ -22,6 +23,8 @@ class TorchClipping:
         self._comm = comm
         self._step = step
         self.is_enabled = comm.run.tuned and comm.group.size > 1
+        self._clipped_in = 0  # the value of ``step.taken`` at the last call
+        self._discards_before: dict[int, int] = {}  # ``step.discards`` at its first call, by a parameter's id
 
     def replacement(self, name: str, parameters: list[Tensor]) -> Callable[..., Any] | None:
         """Returns the method for a call of that function, or None if PyTorch's code is right for it."""
@@ -41,10 +44,30 @@ class TorchClipping:
         error_if_nonfinite: bool = False,
         foreach: bool | None = None,
     ) -> Tensor:
-        norm = self._step.clip(parameters, float(max_norm), float(norm_type))
+        max_norm, norm_type = float(max_norm), float(norm_type)
+        if max_norm == math.inf and norm_type != 2:  # only a measurement, for which there is no estimate
+            gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
+            return nn.utils.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
+        if max_norm < math.inf:
+            self._reject_separate_gradients(parameters)
+        norm = self._step.clip(parameters, max_norm, norm_type)
         if error_if_nonfinite and not norm.isfinite():
             raise RuntimeError("the norm of the gradients is non-finite, and error_if_nonfinite is set")
         return norm
+
+    def _reject_separate_gradients(self, parameters: list[Tensor]) -> None:
+        """A step that clips one gradient after another, as DP-SGD does, may rely on the bound for each."""
+        step = self._step
+        if self._clipped_in != step.taken or step.state.has_updated:
+            self._clipped_in, self._discards_before = step.taken, {}
+        for parameter in parameters:
+            if self._discards_before.setdefault(id(parameter), step.discards) != step.discards:
+                raise ConfigError(
+                    "this step clips several gradients of the same parameters, with zero_grad() between "
+                    "them, but under gossip clip_grad_norm_() bounds only an estimate of the peers' mean; to "
+                    "bound each one, as for DP-SGD, run backward() and clip_grad_norm_() under no_sync(); if "
+                    "you mean the mean, call gossip.clip_grad_norm_()"
+                )
 
     def clip_grad_value_(self, *args: Any, **kwargs: Any) -> NoReturn:
         self._refuse("clipping by value")

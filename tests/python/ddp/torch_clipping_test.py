@@ -1,5 +1,6 @@
 """PyTorch's functions for clipping, which see the mean gradient under DDP."""
 
+import contextlib
 import math
 
 import pytest
@@ -139,3 +140,40 @@ def test_refuses_in_the_first_step_what_needs_the_whole_mean(clip, fragment):
         simulate(noted)
     assert set(steps) == {0}
     simulate(noted, algorithm="all-reduce")
+
+
+def test_measures_other_norms_locally():
+    def measure(_, parameters):
+        largest = max(parameter.grad.abs().max() for parameter in parameters)
+        assert clip_grad_norm_(parameters, math.inf, norm_type=math.inf) == largest
+
+    simulate(measure)
+
+
+def test_bounds_each_samples_gradient_only_under_no_sync():
+    def per_sample(block):
+        def clip(gossip, parameters):
+            for sample in range(3):
+                gossip.model.zero_grad()
+                with block(gossip):
+                    loss_of(gossip.model, sample, gossip.rank).backward()
+                    clip_grad_norm_(parameters, 0.01)
+                assert get_total_norm([parameter.grad for parameter in parameters]) <= 0.01
+            gossip.model.zero_grad()
+            loss_of(gossip.model, 0, gossip.rank).backward()
+
+        return clip
+
+    simulate(per_sample(lambda gossip: gossip.no_sync()))
+    with raises("several gradients", "no_sync()"):
+        simulate(per_sample(lambda _: contextlib.nullcontext()))
+
+
+@pytest.mark.filterwarnings("error")
+def test_clipping_after_each_micro_batch_is_no_undeclared_accumulation():
+    def clip(gossip, parameters):
+        pytorchs(gossip, parameters)
+        loss_of(gossip.model, 9, gossip.rank).backward()
+        pytorchs(gossip, parameters)
+
+    simulate(clip, exact_steps=2, gradient_accumulation_steps=2)

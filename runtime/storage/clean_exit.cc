@@ -6,8 +6,8 @@
 #include <algorithm>
 #include <cstdlib>
 #include <filesystem>
+#include <fstream>
 #include <map>
-#include <optional>
 #include <set>
 #include <sstream>
 #include <utility>
@@ -23,7 +23,7 @@ struct PendingExit {
   std::string line;
 };
 
-std::optional<PendingExit> pending_exit;
+std::vector<PendingExit> pending_exits;  // one for each job of this process, in their order
 
 std::filesystem::path exits_in(const std::string& directory) {
   return std::filesystem::path(directory) / ".exits";
@@ -38,25 +38,32 @@ void record_if_clean(int status, void* /*unused*/) {
 void record_at_clean_exit(const std::string& directory, const CleanExit& exit) {
   [[maybe_unused]] static const int registered = ::on_exit(record_if_clean, nullptr);
   std::error_code ignored;  // the script may change its working directory
-  pending_exit = PendingExit{
-      .owner = ::getpid(),
-      .file = std::filesystem::absolute(exits_in(directory), ignored) / std::to_string(exit.process),
-      .line = fmt::format("{} {} {} {} {}\n", exit.job, exit.process, exit.processes, exit.total, exit.unit)};
+  const std::filesystem::path file =
+      std::filesystem::absolute(exits_in(directory), ignored) / std::to_string(exit.process);
+  std::erase_if(pending_exits, [&](const PendingExit& earlier) { return earlier.file == file; });
+  pending_exits.push_back({.owner = ::getpid(),
+                           .file = file,
+                           .line = fmt::format("{} {} {} {} {}\n", exit.job, exit.process, exit.processes,
+                                               exit.total, exit.unit)});
 }
 
 // After a failure, as when the script has removed its checkpoints, the job only counts as unfinished.
 void record_clean_exit_now() {
-  const std::optional<PendingExit> exit = std::exchange(pending_exit, std::nullopt);
-  if (!exit || exit->owner != ::getpid()) return;
-  std::error_code ignored;
-  std::filesystem::create_directory(exit->file.parent_path(), ignored);
-  (void)write_file_atomically(exit->file, std::string_view(exit->line)).has_value();
+  const std::vector<PendingExit> exits = std::exchange(pending_exits, {});
+  for (const PendingExit& exit : exits) {
+    if (exit.owner != ::getpid()) continue;
+    std::error_code ignored;
+    std::filesystem::create_directory(exit.file.parent_path(), ignored);
+    // Python's clean_exit.is_one_of_several_jobs() looks for this file.
+    if (exits.size() > 1) std::ofstream(exit.file.parent_path() / "several-jobs").close();
+    (void)write_file_atomically(exit.file, std::string_view(exit.line)).has_value();
+  }
 }
 
 void forget_clean_exits(const std::string& directory) {
   std::error_code ignored;
   const std::filesystem::path exits = std::filesystem::absolute(exits_in(directory), ignored);
-  if (pending_exit && pending_exit->file.parent_path() == exits) pending_exit.reset();
+  std::erase_if(pending_exits, [&](const PendingExit& exit) { return exit.file.parent_path() == exits; });
   std::filesystem::remove_all(exits, ignored);
 }
 

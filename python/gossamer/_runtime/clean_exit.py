@@ -6,6 +6,7 @@ covers the programs that end in another way: a notebook, and a function in a pro
 
 import enum
 import sys
+from pathlib import Path
 
 from .._core import forget_clean_exits as forget_clean_exits
 from .._core import has_job_finished as has_job_finished
@@ -38,6 +39,11 @@ def end_job() -> None:
     """Call when this process has left its job. A notebook's job has then finished."""
     if program() is Program.NOTEBOOK:
         record_clean_exit_now()
+
+
+def is_one_of_several_jobs(directory: str) -> bool:
+    """Returns whether the process that has finished the job in ``directory`` has also run others."""
+    return Path(directory, ".exits", "several-jobs").exists()
 
 
 def record_at_clean_exit(directory: str, process: int, processes: int) -> None:

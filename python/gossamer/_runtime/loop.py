@@ -337,7 +337,7 @@ class ExplicitLoop:
 
         Raises:
             SystemExit: This is the last loop of a script whose job had already finished.
-            ConfigError: The same in a notebook, or in a function of ``launch()``.
+            ConfigError: The same in a notebook, a function of ``launch()`` or a script with several jobs.
         """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
             with self._peer.guard(recoverable=False):
@@ -354,11 +354,16 @@ class ExplicitLoop:
         message = (
             f"the job in {self._output_dir} has already finished, at step {self.step}; load its result from "
             f"{self._output_dir}/model.safetensors, raise the loop's total to extend it, or start anew with "
-            "another output directory or force=True (--force)"
+            "another output directory or force=True (--force); to run the rest of the script all the same, "
+            f'call resume("{self._checkpointer.directory}") before the loop'
         )
+        # Code 0 would hide that such a script does not reach its other jobs, some of which may be new.
+        has_other_jobs = clean_exit.is_one_of_several_jobs(self._checkpointer.directory)
+        if has_other_jobs:
+            message += ", or let the script skip the jobs that have finished"
         with self._peer.guard(recoverable=False):
             self._peer.leave("the job had already finished", unchanged=True)
-        if clean_exit.program() is not clean_exit.Program.SCRIPT:
+        if has_other_jobs or clean_exit.program() is not clean_exit.Program.SCRIPT:
             raise ConfigError(message)
         if is_first:
             logger.warning("gossamer: the script ends at its last loop, because %s", message)

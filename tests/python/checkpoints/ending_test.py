@@ -106,6 +106,26 @@ def test_finished_job_whose_peers_had_different_totals_changes_no_file():
     assert status == 0 and files() == before, log
 
 
+FOLDS = """
+import pathlib, sys, numpy, gossamer
+for fold in range(int(sys.argv[1])):
+    session, trained = gossamer.Session(model := numpy.zeros(4, "float32")), 0
+    for _ in session.steps(5):
+        trained += 1
+        session.exchange(model, 1.0)
+    session.finish(model)
+    pathlib.Path(f"export-{fold}-{session.rank}").write_text(str(trained))
+"""
+
+
+def test_finished_script_with_several_jobs_fails_instead_of_overwriting_or_skipping_any():
+    assert job(2, script=FOLDS)[0] == 0
+    for folds in 2, 3:
+        status, log = job(folds, script=FOLDS)
+        assert status != 0 and "skip the jobs that have finished" in log, log
+        assert exports() == [5] * 4
+
+
 def test_notebook_gets_an_error_when_its_cell_runs_again():
     cell = """
 import numpy, gossamer

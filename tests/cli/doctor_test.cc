@@ -14,6 +14,7 @@
 #include "cli/fabric_report.h"
 #include "runtime/config/launch_info.h"
 #include "simulator/network_options.h"
+#include "simulator/routing.h"
 #include "tests/base/temp_dir.h"
 
 namespace gossamer::doctor_test {
@@ -242,8 +243,9 @@ TEST(DoctorFabric, NamesFaultsAmongManyNodes) {
   EXPECT_FALSE(network->routed);
   EXPECT_EQ(network->nic_bandwidth, 8 * 50e9);
   EXPECT_EQ(network->racks.at(network->rack_of(100)).uplink, 8 * 25e9);
-  EXPECT_EQ(network->link(0, 8).bandwidth, 8 * 10e9);
-  EXPECT_EQ(network->link(2, 1).bandwidth, 125);
+  sim::Router router(*network, 1024);
+  EXPECT_EQ(router.route(0, 8)->bandwidth, 8 * 10e9);
+  EXPECT_EQ(router.route(2, 1)->bandwidth, 125);
 }
 
 }  // namespace

@@ -41,7 +41,7 @@ SECTIONS = {
     "Exceptions": ["Error", "ConfigError", "PeerLostError", "QueueFullError", "SourceLostError"],
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
-ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.results.PROGRESS"]
+ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.columns.PROGRESS"]
 OTHER_TYPES = ["_state.epochs.EpochBatches", "_framework.gossip.FrameworkGossip", "_state.state.Stateful"]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {

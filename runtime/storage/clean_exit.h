@@ -20,10 +20,10 @@ struct CleanExit {
   std::string unit = "steps";
 };
 
-// Writes `exit` to `directory` when this process exits with code 0. It replaces the record of an earlier
-// call, because a script that goes on to another job must be able to pass through the first one again.
+// Writes `exit` to `directory` when this process exits with code 0. Until then, none of a script's jobs has
+// finished, so a script that is killed in a later one passes through the earlier ones again.
 void record_at_clean_exit(const std::string& directory, const CleanExit& exit);
-// Writes that record now, for a process that does not end with exit().
+// Writes those records now, for a process that does not end with exit().
 void record_clean_exit_now();
 // Call when a later job trains.
 void forget_clean_exits(const std::string& directory);

@@ -11,12 +11,12 @@ import numbers
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any, ClassVar
 
-from .._core import ErrorCode
+from .._core import ErrorCode, config_keys
 from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import StrPath
 from .._runtime.validate import to_plain
@@ -60,6 +60,13 @@ class Run:
     ) -> None:
         from .._runtime.topology import size_of  # imports NumPy, which the `gossamer` command does not need
 
+        if isinstance(function, Task):
+            _reject_short_trainer_keys(settings)
+        elif not callable(function):
+            raise ConfigError(
+                f"expected a training function or a Task, got {function!r:.80}; to train the built-in model "
+                "of a config file, use `gossamer simulate FILE` or `gossamer run FILE`"
+            )
         self.settings: dict[str, Any] = to_plain(settings)
         stated = self.settings.get("topology.peers") or size_of(self.settings.get("topology"))
         self.peers = _count_peers(peers, stated)
@@ -186,6 +193,16 @@ def reject_unfinished_run(out: StrPath, is_task: bool = False) -> None:
             f"{out} has the checkpoints of an unfinished run; choose another directory, or remove them\n"
             f"{remedy}"
         )
+
+
+def _reject_short_trainer_keys(names: Iterable[str]) -> None:
+    """``sweep()`` accepts ``steps`` for ``trainer.steps``, so users try that here too."""
+    keys = config_keys()
+    top_level = {key.partition(".")[0] for key in keys}
+    for name in names:
+        meant = [key for key in keys if key.startswith("trainer.") and key.endswith(f".{name}")]
+        if meant and name not in top_level:
+            raise ConfigError(f"{name}: this key belongs in a section; use **{{{meant[0]!r}: ...}}")
 
 
 def _count_peers(peers: int | None, size: int | None) -> int:

@@ -138,7 +138,7 @@ Result<std::string> create_script_output(const ScriptWorker& script, std::string
   if (keeps_metrics)
     GOSSAMER_TRY(archive_attempt(directory, *script.log));
   else
-    GOSSAMER_TRY(clear_results(lock, peers, force, "force=True"));
+    GOSSAMER_TRY(clear_results(lock, peers, force, "force=True or --force"));
   GOSSAMER_TRY(write_run_config(directory, script.config));
   if (is_default) GOSSAMER_TRY(job.mark_directory(directory));
   return directory;

@@ -254,3 +254,15 @@ def test_overriding_the_graph_drops_its_options(cli):
     path = [[0, 1], [1, 2], [2, 3]]
     cli("simulate", config, "--set", f"topology.edges={path}", "--out", "out")
     assert yaml.safe_load(Path("out/run.yaml").read_text())["topology"]["graph"] == {"edges": path}
+
+
+def test_errors_suggest_what_was_meant():
+    samples = torch.zeros(8, 1), torch.zeros(8, 1)
+    task = gossamer.Task(torch.nn.Linear(1, 1), torch.nn.functional.mse_loss, samples, samples)
+    with pytest.raises(gossamer.ConfigError, match="did you mean `topology`"):
+        gossamer.sweep(base="base.yaml", grid={"topolgy": ["ring"]})
+    for start in gossamer.simulate, gossamer.launch:
+        with pytest.raises(gossamer.ConfigError, match=r"'trainer\.steps'"):
+            start(task, steps=2)
+        with pytest.raises(gossamer.ConfigError, match="expected a training function or a Task"):
+            start("base.yaml")

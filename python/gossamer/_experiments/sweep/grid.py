@@ -102,7 +102,9 @@ class Keys:
         if matches:
             hint = "specify one of " + ", ".join(f"`{key}`" for key in matches)
         else:
-            hint = suggest(name, [*self._parameters, *self._keys]) or "run `gossamer keys` to list the keys"
+            sections = dict.fromkeys(key.partition(".")[0] for key in self._keys)
+            known = [*self._parameters, "peers", *SIMULATOR_KEYS, *sections, *self._keys]
+            hint = suggest(name, known) or "run `gossamer keys` to list the keys"
         what = "a config key"
         if self._parameters:
             what += " or a parameter"

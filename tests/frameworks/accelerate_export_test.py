@@ -89,6 +89,21 @@ def test_later_changes_are_exported():
     launch(run)
 
 
+def test_write_to_the_state_dict_is_not_lost():
+    def run(trains_on):
+        accelerator, model = train()
+        accelerator.wait_for_everyone()
+        model.state_dict()["2.bias"].fill_(7)
+        if trains_on:
+            accelerator.backward(model(torch.randn(8, 4)).sum())
+        accelerator.end_training()
+        return model[2].bias.item()
+
+    assert launch(lambda: run(False)) == pytest.approx([7, 7], abs=0.1)  # the last exchange follows
+    with pytest.raises(gossamer.Error, match="written to a tensor of state_dict"):
+        launch(lambda: run(True))
+
+
 def test_save_pretrained_keeps_tied_weights(tmp_path):
     def run():
         accelerator = GossipAccelerator(

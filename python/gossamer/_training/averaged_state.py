@@ -19,6 +19,10 @@ _Place = tuple[nn.Module, str]
 class _Average:
     value: Tensor  # in host memory, until a state dict needs it
     local_checksum: int | None = None  # of the value that it replaces
+    served_checksum: int | None = None  # of ``value``, when a state dict first got it
+
+    def was_written(self) -> bool:
+        return self.served_checksum is not None and self.served_checksum != checksum(self.value)
 
 
 class AveragedState:
@@ -35,7 +39,6 @@ class AveragedState:
 
     def capture(self, averaged_model: Callable[[], contextlib.AbstractContextManager[Any]]) -> None:
         """Collective: copies the tensors that differ inside that block, and serves them until ``clear()``."""
-        self.clear()
         before = {place: checksum(tensor) for place, tensor in self._tensors()}
         copies: dict[Tensor, _Average] = {}  # tied weights must stay tied
         averages = {}
@@ -57,6 +60,11 @@ class AveragedState:
         self._averages = {}
         self._hooks.close()
 
+    def writes(self) -> list[tuple[Tensor, Tensor]]:
+        """Returns each tensor that the script has meant to change through a state dict, and its new value."""
+        written = [(place, average) for place, average in self._averages.items() if average.was_written()]
+        return [(getattr(module, name), average.value) for (module, name), average in written]
+
     def covers(self, module: nn.Module) -> bool:
         """Returns whether a state dict would have the averages of the module's own tensors."""
         copied = [(name, tensor) for name, tensor in _own_tensors(module) if (module, name) in self._averages]
@@ -77,7 +85,9 @@ class AveragedState:
             if state.get(prefix + name, tensor) is tensor:  # left out, or keep_vars asks for the object
                 continue
             if average := self._average_of(module, name, tensor):
-                average.value = average.value.to(tensor.device)
+                if average.served_checksum is None:
+                    average.value = average.value.to(tensor.device)
+                    average.served_checksum = checksum(average.value)
                 state[prefix + name] = average.value
 
 

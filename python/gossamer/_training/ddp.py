@@ -80,7 +80,7 @@ class DdpGossip(Gossip):
         self._averaged_state = AveragedState(self._comm.flat.model)
         self._averaged_state_after: int | None = None  # the steps that this process had taken
         self._checks.local_model.exports_average = self._averaged_state.covers
-        self._peer.cleanup.callback(self.forget_averaged_state_dict)
+        self._peer.cleanup.callback(self._averaged_state.clear)
         self.forward_buffers: BufferPacking | None = None
         if self._broadcasts_in_forward and self._reduces_exactly() and self.world_size > 1:
             packing = BufferPacking(self._comm.flat.model)
@@ -134,11 +134,21 @@ class DdpGossip(Gossip):
         if self.rejoined and not self._loop.has_started:
             return
         if (taken or self.step) and taken != self._averaged_state_after:
+            self.forget_averaged_state_dict()
             self._averaged_state_after = taken
             self._averaged_state.capture(self.averaged_model)
 
     def forget_averaged_state_dict(self) -> None:
-        """Undoes ``average_state_dict()``, and frees its copy. Call it when training goes on."""
+        """Undoes ``average_state_dict()``, and frees its copy. Call it when training goes on.
+
+        Raises:
+            ConfigError: The script has written to that copy, so the forward pass has missed the change.
+        """
+        if self._averaged_state.writes():
+            raise ConfigError(
+                "the script has written to a tensor of state_dict() after wait_for_everyone(), where it is a "
+                "copy of the averaged model; change the parameter itself, or call load_state_dict()"
+            )
         self._averaged_state.clear()
         self._averaged_state_after = None
 
@@ -160,6 +170,9 @@ class DdpGossip(Gossip):
 
         A run that ends in its exact start keeps rank 0's buffers, as with DDP.
         """
+        for tensor, value in self._averaged_state.writes():
+            tensor.detach().copy_(value)
+        self._averaged_state.clear()
         if self.in_exact_start and self.syncs_buffers:
             self.broadcast_buffers()
         super().finish()

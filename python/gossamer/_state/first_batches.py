@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+from collections.abc import Iterator
 from typing import Any
 
 import torch
@@ -18,7 +19,9 @@ _MAX_TENSORS = 8
 
 
 class FirstBatches:
-    """Keeps checksums of the model's inputs in the job's first steps, and compares a resumed job's first one.
+    """Keeps checksums of the model's inputs in the job's first steps, and compares a resumed job's first two.
+
+    One would not do, because a script that fetches a batch ahead repeats only that one.
 
     It cannot see the inputs of a model that is compiled after joining, or whose ``forward()`` is not called.
 
@@ -31,6 +34,7 @@ class FirstBatches:
         self._digests: dict[int, list[int]] = {}  # by step
         self._is_unchecked = False  # a state has been loaded, and no iteration has begun since
         self._compares = False
+        self._started_over_at: int | None = None  # the resumed step, if it has had the first batch
         self._step: int | None = None  # whose first forward pass has yet to come
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._has_hooks = self._has_seen_inputs = False
@@ -52,16 +56,24 @@ class FirstBatches:
         """
         self._compares = self._is_unchecked and bool(self._digests) and not may_start_over
         self._is_unchecked = False
-        if self._compares or step < _WATCHED_STEPS:
+        if self._compares or self._started_over_at is not None or step < _WATCHED_STEPS:
             self._step = step
             self._add_hooks()
             return
         self._step, self.is_done = None, True
         if self._has_seen_inputs:  # otherwise, the hook may be in a graph, which would be compiled again
-            self.remove_hooks()
+            self._remove_hooks()
 
-    def remove_hooks(self) -> None:
-        """The next iteration adds them again if it needs them."""
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Keeps the hooks out of a model that the block may export."""
+        had_hooks = self._has_hooks
+        self._remove_hooks()
+        yield
+        if had_hooks:
+            self._add_hooks()
+
+    def _remove_hooks(self) -> None:
         self._hooks.close()
         self._has_hooks = False
 
@@ -80,12 +92,16 @@ class FirstBatches:
             return
         step, self._step, self._has_seen_inputs = self._step, None, True
         digest = _digest((args, kwargs))
-        if self._compares and self._starts_over(step, digest):
+        resumed, self._started_over_at = self._started_over_at, None
+        if resumed is not None and digest == sorted(self._digests.items())[1][1]:
             raise ConfigError(
-                f"the job resumes at step {step}, but its data begins again with the first batch; iterate "
-                "with epochs(), pass a loader that has a state to register_state(), or derive the batch from "
-                "the step, and to repeat the data all the same, set checkpoint.accept_changed_job"
+                f"the job has resumed at step {resumed}, but its data begins again with the first batches; "
+                "iterate with epochs(), pass a loader that has a state to register_state(), or derive the "
+                "batch from the step, and to repeat the data all the same, set checkpoint.accept_changed_job"
             )
+        if self._compares and self._starts_over(step, digest):
+            self._started_over_at = step
+            return
         if digest and step < _WATCHED_STEPS:
             self._digests.setdefault(step, digest)
 

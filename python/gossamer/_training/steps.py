@@ -229,14 +229,13 @@ class StepBoundaries:
         self.step.before_using_model()
         self.guard.check()
         self._comm.check_model()
-        self.first_batches.remove_hooks()  # the block may export the model
         with self._peer.evaluation(Attendance.REQUIRED):
             self._buffers.synchronize()
             # An exchange that only one side has applied would bias the mean.
             if self._peer.run.asynchronous and not self._loads.is_final:
                 with self._comm.updating_model():
                     self._comm.exchange.flush(self._optimizers.lr())
-            with self._checks.local_model.paused(), self._buffers.paused():
+            with self._checks.local_model.paused(), self._buffers.paused(), self.first_batches.paused():
                 with self._replica.averaged(self._loads.was_loaded):
                     yield
                     self._loads.forget_undone_loads()

@@ -166,7 +166,7 @@ def test_resumed_job_is_the_job_that_was_stopped(seed, tmp_path):
     source = random.Random(seed)
     script = Script.draw(source)
     ends_of_loops = [epochs * EPOCH_STEPS for epochs in script.loop_ends[:-1]]
-    stop = source.choice([source.randrange(2, EPOCHS * EPOCH_STEPS)] * 4 + ends_of_loops)
+    stop = source.choice([source.randrange(2, EPOCHS * EPOCH_STEPS - 1)] * 4 + ends_of_loops)
 
     before = launch(train, PEERS, script, tmp_path / "stopped", stop)
     if script.must_register:
@@ -180,7 +180,7 @@ def test_resumed_job_is_the_job_that_was_stopped(seed, tmp_path):
     is_between_passes = stop in ends_of_loops or (stop % EPOCH_STEPS == 0 and stop > EPOCH_STEPS)
     if script.loader == "cycled" and not is_between_passes:
         assert "its data begins again with the first batch" in errors_of(after), script
-        assert all(len(steps) <= 1 for steps, _ in after)  # it is refused in its first forward pass
+        assert all(len(steps) <= 2 for steps, _ in after)  # it is refused in its second forward pass
         return
     whole = launch(train, PEERS, script, tmp_path / "whole")
     assert not errors_of(whole) and not errors_of(after), script

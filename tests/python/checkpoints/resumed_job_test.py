@@ -209,6 +209,8 @@ def cycle(period, stop=None, follows_step=False):
     batches = itertools.cycle(range(period))
     with job(model, optimizer) as gossip:
         for step in gossip.steps(12):
+            with gossip.averaged_model():  # an evaluation precedes the first batch
+                pass
             seen.append(step % period if follows_step else next(batches))
             take_step(gossip, optimizer, stop, x=seen[-1] / period)
     return seen
@@ -219,7 +221,21 @@ def test_data_that_starts_over_is_refused_until_that_is_accepted(accept):
     with raises("ConfigError", "step 8", "epochs()", "register_state()", "checkpoint.accept_changed_job"):
         run(cycle, 100)
     accept()
-    assert run(cycle, 100) == [0, 1, 2, 3]
+    assert run(cycle, 100)[:3] == [0, 1, 2]
+
+
+def test_batch_that_the_script_has_fetched_ahead_is_not_refused():
+    def train(stop=None):
+        torch.manual_seed(0)
+        model, x = scalar_model(), torch.rand(())
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with job(model, optimizer) as gossip:
+            for _ in gossip.steps(12):
+                take_step(gossip, optimizer, stop, x)
+                x = torch.rand(())
+        return gossip.step
+
+    assert [run(train, stop=8), run(train)] == [8, 12]
 
 
 @pytest.mark.parametrize(("period", "follows_step"), [(1, False), (4, False), (4, True), (5, True)])

@@ -8,6 +8,7 @@
 #include <algorithm>
 #include <boost/algorithm/string/predicate.hpp>
 #include <cmath>
+#include <functional>
 #include <map>
 #include <unordered_map>
 
@@ -24,6 +25,7 @@ struct EdgeColumns {
   std::size_t target = 1;
   std::optional<std::size_t> weight = 2;
   std::size_t count = 3;
+  std::optional<std::size_t> type;  // in which Gephi writes Directed or Undirected
 };
 
 // Returns nothing unless the row is the header of an edge list.
@@ -35,7 +37,7 @@ std::optional<EdgeColumns> columns_of_header(const TableRow& row) {
   };
   for (const auto& [first, second] : {std::pair("source", "target"), std::pair("from", "to")})
     if (const auto source = find(first), target = find(second); source && target)
-      return EdgeColumns{*source, *target, find("weight"), row.cells.size()};
+      return EdgeColumns{*source, *target, find("weight"), row.cells.size(), find("type")};
   return std::nullopt;
 }
 
@@ -60,6 +62,7 @@ class EdgeListReader {
       GOSSAMER_TRY(advance());
     }
     GOSSAMER_TRY(reject_unknown_header());
+    GOSSAMER_TRY(reject_row_index());
     TopologySpec spec{.peers = peer_count_};
     if (peer_count_ == 0) {
       if (!named_) renumber();
@@ -92,6 +95,13 @@ class EdgeListReader {
     if (!named_columns) return {};
     has_header_ = true;
     columns_ = *named_columns;
+    if (!columns_.weight && !request_.rule)
+      for (const std::string_view heading : row_.cells)
+        if (boost::icontains(heading, "weight") || boost::iequals(heading, "w"))
+          return invalid(heading,
+                         fmt::format("the column {} would be ignored; call it weight if it holds mixing "
+                                     "weights, or else set a rule such as `weights: standard`",
+                                     quote_cell(heading)));
     const TableRow header = row_;
     GOSSAMER_TRY(advance());
     if (omits_first_heading(header, row_)) first_column_ = 1;
@@ -107,6 +117,12 @@ class EdgeListReader {
                          ? "expected a source, a target, and no more cells than the header has"
                          : "expected \"u v\", \"u v weight\" or \"u v {attributes}\"; put names with "
                            "spaces in quotes, and name further columns in a header with source and target");
+    if (columns_.type && *columns_.type < cells.size() &&
+        boost::iequals(cells[*columns_.type], request_.directed ? "undirected" : "directed"))
+      return invalid(
+          cells[*columns_.type],
+          "the type of this edge contradicts the key `directed`; set `directed: true` next to `file` "
+          "if all edges are directed, and only then");
     const std::string_view source = cells[columns_.source];
     if (edges_.empty()) named_ = peer_count_ == 0 && !std::isfinite(parse_number(source).value_or(NAN));
     EdgeSpec edge;
@@ -117,6 +133,7 @@ class EdgeListReader {
       GOSSAMER_TRY_ASSIGN(edge.weight,
                           weight.starts_with('{') ? read_attributes(weight) : read_weight(weight));
     }
+    if (cells.size() != 3 || !parse_rank(cells[2])) has_three_ranks_ = false;
     edges_.push_back(edge);
     offsets_.push_back(offset(source));
     return {};
@@ -185,6 +202,22 @@ class EdgeListReader {
                    "source and target, or if it is an edge, add such a header above it");
   }
 
+  // Without a header, "index u v" looks like "u v weight". The weights 1 with an edge to rank 1 are no such
+  // case, because the other reading would be a star with a loop.
+  Result<> reject_row_index() const {
+    constexpr std::size_t kConclusive = 3;
+    if (has_header_ || named_ || peer_count_ != 0 || !has_three_ranks_ || edges_.size() < kConclusive)
+      return {};
+    if (std::ranges::adjacent_find(edges_, std::greater_equal(), &EdgeSpec::from) != edges_.end()) return {};
+    if (std::ranges::all_of(edges_, [](const EdgeSpec& edge) { return edge.weight == 1.0; }) &&
+        std::ranges::count(edges_, PeerId{1}, &EdgeSpec::to) > 0)
+      return {};
+    return invalid(
+        text_.substr(offsets_.front()),
+        "the first column increases from row to row, so it could be a row index; add a header that "
+        "names the columns: index, source and target, or else source, target and weight");
+  }
+
   // Ranks numbered nodes in ascending order, because many data sets start at 1 or have gaps.
   void renumber() {
     std::map<PeerId, PeerId> ranks;
@@ -242,6 +275,7 @@ class EdgeListReader {
   EdgeColumns columns_;
   std::size_t first_column_ = 0;  // the one below the first heading
 
+  bool has_three_ranks_ = true;  // every row so far
   bool named_ = false;
   std::vector<std::string> names_;
   std::unordered_map<std::string_view, PeerId> ranks_;

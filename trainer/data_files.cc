@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 #include <zlib.h>
 #include <algorithm>
+#include <boost/algorithm/string/predicate.hpp>
 #include <cerrno>
 #include <charconv>
 #include <cmath>
@@ -164,6 +165,12 @@ class CsvReader {
     GOSSAMER_TRY_ASSIGN(bool has_row, table_.next(&row_));
     TableRow header;
     if (has_row && options_.header && !has_header_in_comment()) {
+      if (has_only_values())
+        return corrupt(
+            path_,
+            "line {} looks like a sample, not a header; set header: false, add the missing header, or "
+            "give a column a name that is no number",
+            row_.line);
       header = row_;
       GOSSAMER_TRY_ASSIGN(has_row, table_.next(&row_));
     }
@@ -178,12 +185,23 @@ class CsvReader {
   }
 
  private:
-  // Whether the first row is a sample, below a comment with a heading for each of its cells.
+  // Whether the row consists of numbers that do not merely count the columns. The label's heading may differ.
+  bool has_only_values() const {
+    const std::span<const std::string_view> cells = row_.cells;
+    if (cells.size() < 2 || !std::ranges::all_of(cells, [](std::string_view cell) {
+          return !has_no_numbers({&cell, 1});
+        }))
+      return false;
+    const auto features = cells.first(std::max<std::size_t>(2, cells.size() - 1));
+    return !counts_from(0, features) && !counts_from(1, features);
+  }
+
+  // Whether the first row is a sample, and the header is the comment above it.
   bool has_header_in_comment() const {
     TableRow comment;
-    return !has_no_numbers(row_.cells) && !has_default_headings() &&
-           TableReader(table_.last_comment(), path_, syntax_).next(&comment).value_or(false) &&
-           comment.cells.size() == row_.cells.size();
+    if (!TableReader(table_.last_comment(), path_, syntax_).next(&comment).value_or(false)) return false;
+    return has_only_values() || (comment.cells.size() == row_.cells.size() && !has_no_numbers(row_.cells) &&
+                                 !has_default_headings());
   }
 
   // Whether the row is 0, 1, 2 and so on, as pandas calls columns without names. The label's may differ.
@@ -249,9 +267,9 @@ class CsvReader {
                      row_.line, columns, first_line_, columns_);
     row_.cells.resize(columns);
     if (has_row_names_) GOSSAMER_TRY(check_row_name());
-    if (counts_rows_) {
-      if (raw_.data.samples == 0 && parse_number(row_.cells[index_columns_]) == 1.0) first_row_number_ = 1;
-      counts_rows_ = counts_from(first_row_number_ + raw_.data.samples, {&row_.cells[index_columns_], 1});
+    if (row_numbers_.size() == raw_.data.samples) {
+      const double first = parse_number(row_.cells[index_columns_]).value_or(-1);
+      if (first >= 0 && is_integer(first)) row_numbers_.push_back(first);
     }
     const double scale = factor(options_);
     for (std::size_t column = index_columns_; column < columns; ++column) {
@@ -286,11 +304,18 @@ class CsvReader {
                         "distinct names or integers; give each column a heading, and an index an empty one");
   }
 
-  Result<> reject_row_numbers() const {
+  // Distinct integers are a row index if they leave no gap, in any order, or if their heading says so.
+  Result<> reject_row_numbers() {
     constexpr std::size_t kConclusive = 16;
-    if (!counts_rows_ || raw_.data.samples < kConclusive || raw_.data.features < 2) return {};
+    const std::size_t rows = raw_.data.samples;
+    if (row_numbers_.size() < std::max(rows, kConclusive) || raw_.data.features < 2) return {};
+    std::ranges::sort(row_numbers_);
+    if (std::ranges::adjacent_find(row_numbers_) != row_numbers_.end()) return {};
+    const std::string heading = raw_.headings.empty() ? "" : raw_.headings.front();
+    const bool is_called_index = boost::iequals(heading, "index") || boost::iequals(heading, "id");
+    if (!is_called_index && row_numbers_.back() > static_cast<double>(rows)) return {};
     return corrupt(path_,
-                   "column {} counts the rows, so it looks like a row index; remove it, or give it an empty "
+                   "column {} numbers the rows, so it looks like a row index; remove it, or give it an empty "
                    "heading and set header: true; if it is a feature, move it to the right",
                    index_columns_ + 1);
   }
@@ -317,8 +342,7 @@ class CsvReader {
   std::size_t label_column_ = 0;
   bool has_row_names_ = false;  // the first column has no cell in the header
   std::unordered_set<std::string_view> row_names_;
-  bool counts_rows_ = true;  // the first column after the index, so far
-  std::size_t first_row_number_ = 0;
+  std::vector<double> row_numbers_;  // the first column after the index, as long as it has natural numbers
 };
 
 }  // namespace

@@ -26,6 +26,6 @@ trainer_lib = static_library('gossamer_trainer',
   'trainer.cc',
   'training.cc',
   trainer_state_proto,
-  link_whole: trainer_loops_lib, dependencies: [runtime_dep, zlib_dep, xxhash_dep],
+  link_whole: trainer_loops_lib, dependencies: [runtime_dep, boost_dep, zlib_dep, xxhash_dep],
   override_options: control_code)
 trainer_dep = declare_dependency(link_with: trainer_lib, dependencies: runtime_dep)

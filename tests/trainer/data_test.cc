@@ -221,6 +221,8 @@ TEST_F(Csv, ReadsTablesAsOtherProgramsSaveThem) {
       {"1.5,-2,False\n3,TRUE,true\n", {}},
       {"# a,b,label\n1.5e+00,-2.0e+00,0.0e+00\n3.0e+00,1.0e+00,1.0e+00\n# end\n", {}},
       {"# a,b,label\n1.5,-2,0\n3,1,1\n", csv_options(true)},
+      {"# features and label\n1.5,-2,0\n3,1,1\n", csv_options(true)},
+      {"0,1,2\n1.5,-2,0\n3,1,1\n", csv_options(true)},
       {"# exported today\na,b,label\n1.5,-2,0\n3,1,1\n", csv_options(true)},
       {",a,b,label\n7,1.5,-2,0\n4,3,1,1\n", csv_options(true)},
       {",Unnamed: 0,a,b,label\n0,7,1.5,-2,0\n1,4,3,1,1\n", csv_options(true)},
@@ -251,6 +253,7 @@ TEST_F(Csv, NamesTheCauseAndTheSetting) {
       {"0,1,2\n1.5,2,0\n", {}, "header: true"},
       {",0,1,2\n0,1.5,2,0\n", {}, "header: true"},
       {"0,1,2,3,0\n1.5,2,3,4,0\n", {}, "header: true"},
+      {"1.5,2,0\n3,1,1\n", csv_options(true), "header: false"},
       {"a,b,label\nm,s,-\n1.5,2,0\n", csv_options(true), "only one header"},
       {"a,b\n1.5,2,0\n", csv_options(true), "one heading too few"},
       {"a,b\n1,2,0\n1,3,1\n", csv_options(true), "one heading too few"},
@@ -276,6 +279,18 @@ TEST_F(Csv, RowNumbersDoNotBecomeAFeature) {
     EXPECT_EQ(read(",a,label\n" + rows, csv_options(true))->data.x, std::vector<float>(20, 0.5));
     EXPECT_EQ(read(rows + "5,0.5,1\n")->data.features, 2u);
   }
+}
+
+TEST_F(Csv, ShuffledRowNumbersDoNotBecomeAFeature) {
+  std::string all;
+  std::string some;
+  for (int row = 0; row < 20; ++row) {
+    all += std::to_string(row * 7 % 20) + ",0.5,1\n";
+    some += std::to_string(row * 7 % 100) + ",0.5,1\n";
+  }
+  expect_failure(read(all), Errc::corrupt, {"row index"});
+  expect_failure(read("index,a,label\n" + some, csv_options(true)), Errc::corrupt, {"row index"});
+  EXPECT_EQ(read("area,a,label\n" + some, csv_options(true))->data.features, 2u);
 }
 
 class Libsvm : public testing::Test {

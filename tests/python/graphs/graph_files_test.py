@@ -135,6 +135,23 @@ def test_edge_list_with_header(tmp_path, form, name):
     assert_close(load(tmp_path, name, EDGE_TEXTS[form]).matrices(), [expected])
 
 
+@pytest.mark.parametrize("rows", [slice(None), slice(1, None, 2)], ids=["all", "filtered"])
+def test_row_index_without_header_is_ambiguous(tmp_path, rows):
+    frame = nx.to_pandas_edgelist(nx.complete_graph(6))[rows]
+    text = frame.to_csv(sep=" ", header=False)
+    with pytest.raises(ConfigError, match="could be a row index; add a header"):
+        load(tmp_path, "g.edges", text, weights="metropolis")
+    assert load(tmp_path, "g.edges", "index source target\n" + text) == Topology(
+        nx.from_pandas_edgelist(frame)
+    )
+
+
+@pytest.mark.parametrize(("header", "weight"), [("", 1), ("", 0.25), ("source target weight\n", 7)])
+def test_weighted_path_has_no_row_index(tmp_path, header, weight):
+    text = header + "".join(f"{rank} {rank + 1} {weight}\n" for rank in range(4))
+    assert load(tmp_path, "g.edges", text, weights="lazy") == Topology(nx.path_graph(5), weights="lazy")
+
+
 def test_edge_list_from_savetxt(tmp_path):
     np.savetxt(tmp_path / "g.edges", EDGES, header="source target weight")
     assert Topology(tmp_path / "g.edges") == load(tmp_path, "g.csv", EDGES.to_csv())
@@ -179,6 +196,9 @@ def test_only_edge_lists_take_a_direction(tmp_path, name, text):
         ("source,target\n0,1\n1\n", "expected a source, a target"),
         ("source,target\n0,1\n1,2,3\n", "no more cells than the header"),
         ("source,target\n", "no nodes"),
+        ("source,target,weights\n0,1,0.5\n", "call it weight"),
+        ("source,target,w\n0,1,0.5\n", "call it weight"),
+        ("Source,Target,Type\n0,1,Directed\n", "set `directed: true`"),
     ],
 )
 def test_invalid_edge_list_names_the_cause(tmp_path, text, cause):

@@ -194,6 +194,14 @@ TEST_F(TopologyCommand, ErrorsUseTheNamesInTheFile) {
   }
 }
 
+TEST_F(TopologyCommand, CheckRejectsSettingsOfTheGraph) {
+  std::ofstream(path("t.edges")) << "0 1\n1 2\n";
+  for (const std::string setting : {"topology=ring", "topology.weights=lazy"}) {
+    EXPECT_EQ(run({"check", path("t.edges"), "--set", setting}), 2);
+    EXPECT_NE(err_.find(setting + " does not apply"), std::string::npos) << err_;
+  }
+}
+
 TEST_F(TopologyCommand, RejectsInvalidInput) {
   EXPECT_EQ(run({"make", "hypercube", "--peers", "6", "-o", path("x.yaml")}), 2);
   EXPECT_NE(err_.find("4 or 8"), std::string::npos) << err_;

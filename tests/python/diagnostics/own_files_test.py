@@ -126,6 +126,16 @@ def test_script_may_have_files_in_its_output_directory():
     assert_kept(names)
 
 
+@pytest.mark.parametrize("name", ["results.csv", "tuning.csv"])
+def test_sweep_does_not_replace_a_file_with_the_name_of_its_results(name):
+    Path("base.yaml").write_text("algorithm: d-psgd\ntrainer: {task: quadratic, steps: 4}")
+    tune = {"learning_rate": [0.1, 0.2], "minimize": "loss"}
+    write([name])
+    with pytest.raises(gossamer.ConfigError, match=f"would replace .*out/{name}"):
+        gossamer.sweep(base="base.yaml", seeds=1, tune=tune, out="out", force=True, progress=False)
+    assert_kept([name])
+
+
 def test_report_of_several_runs_keeps_another_page(cli, gossamer_cli):
     assert cli("simulate").returncode == 0
     report = [gossamer_cli, "report", "out", "out"]

@@ -267,10 +267,10 @@ def test_command_writes_figures_or_a_remedy(console_script):
 
 def test_protects_unrelated_output_directory(cli):
     Path("out").mkdir()
-    Path("out/results.csv").write_text("mine")
+    Path("out/notes.csv").write_text("mine")
     assert "--force" in cli(METHODS, fails=True)
-    assert Path("out/results.csv").read_text() == "mine"
     cli(METHODS, force=True)
+    assert Path("out/notes.csv").read_text() == "mine"
 
 
 def test_resumes_from_cache(cli):

@@ -237,8 +237,9 @@ class Sweep:
         if executor is not None:
             backend = Remote(executor, jobs)
         self._log = log
-        self._runner = Runner(claim_directory(out, force), backend, log)
         self.files = OutputFiles(out)
+        self.files.check("results.csv")  # before the runs, whose results would have nowhere to go
+        self._runner = Runner(claim_directory(out, force), backend, log)
 
     def plan(self, estimate: bool = False) -> str:
         """Describes the remaining work. Estimating its duration may take a few short runs."""

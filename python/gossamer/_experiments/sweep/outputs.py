@@ -29,17 +29,27 @@ def claim_directory(out: Path, force: bool) -> Path:
 
 
 class OutputFiles:
-    """Keeps a list of the files that a sweep writes, so that the next one removes only those."""
+    """Keeps a list of the files that a sweep writes, so that the next one replaces only those."""
 
     def __init__(self, out: Path) -> None:
         self._out = out
         try:
             self._names: list[str] = json.loads((out / _WRITTEN).read_bytes())
-        except (FileNotFoundError, ValueError):
+        except (OSError, ValueError):  # claim_directory() reports a directory that is unusable
             self._names = []
+
+    def check(self, name: str) -> None:
+        """Raises ConfigError if a file of that name exists, and no sweep has written it."""
+        path = self._out / name
+        if name not in self._names and os.path.lexists(path):
+            raise ConfigError(
+                f"the sweep would replace {path}, which no earlier sweep has written; move that file, or "
+                "choose another output directory"
+            )
 
     def add(self, name: str) -> Path:
         """Returns the path of a file that the caller is about to write. Its directory exists."""
+        self.check(name)
         path = self._out / name
         path.parent.mkdir(exist_ok=True)
         if name not in self._names:

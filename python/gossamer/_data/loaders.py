@@ -87,11 +87,20 @@ def stated_length(loader: Any) -> int:
         return 0
 
 
-def exact_length(loader: Any) -> int:
-    """Returns the number of batches, or 0 if it is unknown. The length of a stream is only an estimate."""
+def has_exact_length(loader: Any) -> bool:
+    """Returns whether a loader knows its number of batches. The length of a stream is only an estimate."""
     if isinstance(getattr(loader, "dataset", loader), IterableDataset):
-        return 0
-    return stated_length(loader)
+        return False
+    try:
+        len(loader)
+    except (TypeError, NotImplementedError):
+        return False
+    return True
+
+
+def exact_length(loader: Any) -> int:
+    """Returns the number of batches, or 0 if it is unknown."""
+    return len(loader) if has_exact_length(loader) else 0
 
 
 def data_shape(loader: Any) -> tuple[int | None, int | None]:

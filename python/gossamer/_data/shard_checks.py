@@ -15,12 +15,13 @@ def check_even_shards(plans: Mapping[int, Sequence[int]]) -> None:
     """Raises ConfigError if some processes would end their training well before the others.
 
     Args:
-        plans: By rank: the steps per epoch, or 0 if they are unknown, and the number of epochs.
+        plans: By rank: the steps per epoch and the number of epochs, or nothing if the former are unknown.
     """
-    for plan in plans.values():
+    known = {rank: plan for rank, plan in plans.items() if plan}
+    for plan in known.values():
         check_counts(*plan)
-    lengths = {rank: steps for rank, (steps, _) in plans.items() if steps}
-    totals = [steps * epochs for steps, epochs in plans.values() if steps]
+    lengths = {rank: steps for rank, (steps, _) in known.items()}
+    totals = [steps * epochs for steps, epochs in known.values()]
     if not lengths or _are_even(list(lengths.values())) or _are_even(totals):
         return
     shortest, longest = min(lengths, key=lengths.__getitem__), max(lengths, key=lengths.__getitem__)

@@ -8,7 +8,7 @@ from .._comm.serialization import check_counts
 from .._core import has_foreign_members
 from .._data.dealt import Position
 from .._data.epoch_position import EpochPosition
-from .._data.loaders import data_shape, exact_length, samplers_of
+from .._data.loaders import data_shape, exact_length, has_exact_length, samplers_of
 from .._data.orders import sample_order_of
 from .._data.own_pace import OwnPaceLoader
 from .._data.readers import EpochReader, OwnPaceReader, choose_reader
@@ -204,7 +204,8 @@ class Epochs:
         self._start(loop, loader, group or 1)
         is_lockstep = not (loop.asynchronous or self._elastic or self._shares.balanced)
         if is_lockstep and loop.step == 0 and total > 0 and not allow_uneven:
-            check_even_shards(self._all_gather([self._reader.whole_steps(), total]))
+            plan = [self._reader.whole_steps(), total] if has_exact_length(self._passes.loader) else []
+            check_even_shards(self._all_gather(plan))
         while True:
             self._open = self.ending = None
             loop.between_steps()

@@ -47,21 +47,25 @@ class FirstBatches:
         self._digests = {step: list(digest) for step, digest in state["digests"]} if state and own else {}
         self._is_unchecked = True
 
-    def begin_iteration(self, step: int, may_start_over: bool) -> None:
+    def begin_iteration(self, step: int, total: int, may_start_over: bool) -> None:
         """Call before each iteration of ``steps()``, until ``is_done``.
 
         Args:
             step: The job's step.
+            total: That of the loop, which is often a multiple of the steps of one pass over the data.
             may_start_over: Whether the data has a reason to be at its beginning in a resumed job.
         """
         self._compares = self._is_unchecked and bool(self._digests) and not may_start_over
         self._is_unchecked = False
-        if self._compares or self._started_over_at is not None or step < _WATCHED_STEPS:
+        is_watched = step < _WATCHED_STEPS or (self._has_seen_inputs and total % step == 0)
+        if is_watched or self._compares or self._started_over_at is not None:
             self._step = step
             self._add_hooks()
             return
-        self._step, self.is_done = None, True
-        if self._has_seen_inputs:  # otherwise, the hook may be in a graph, which would be compiled again
+        self._step = None
+        if not self._has_seen_inputs:  # the hook may be in a graph, which would be compiled again without it
+            self.is_done = True
+        elif self._has_hooks:
             self._remove_hooks()
 
     @contextlib.contextmanager
@@ -102,7 +106,7 @@ class FirstBatches:
         if self._compares and self._starts_over(step, digest):
             self._started_over_at = step
             return
-        if digest and step < _WATCHED_STEPS:
+        if digest and (step < _WATCHED_STEPS or digest == next(iter(self._digests.values()), None)):
             self._digests.setdefault(step, digest)
 
     def _starts_over(self, step: int, digest: list[int] | None) -> bool:

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from .._optim.optimizer_set import OptimizerSet
+from .._runtime import rng
 from .state import TrainingState
 
 _Groups = dict[str, list[dict[str, Any]]]  # the numbers in the parameter groups, by the optimizer's name
@@ -46,6 +47,9 @@ class LoopHistory:
         self._gap: tuple[_Groups, _Groups] = {}, {}
         self._at_end: _Groups = {}
         self._loaded: _Groups = {}
+        # The random state at the end of the previous loop, and of the latest one.
+        self._random_before_gap: dict[str, Any] = {}
+        self._random_at_end: dict[str, Any] = {}
         self._is_behind = False  # the script has yet to reach the loop of the loaded state
         self._is_skipping = False  # it is in one of the loops before that
         self._saved_latest: Loop | None = None
@@ -55,6 +59,7 @@ class LoopHistory:
             "earlier": [[*loop, has_ended] for loop, has_ended in self._earlier.items()],
             "latest": list(self._latest or ()),
             "first_step": self.first_step,
+            "random": self._random_before_gap,
             "follows_same": self._follows_same,
             "groups": [self._at_start, *self._gap, self._groups()],
         }
@@ -68,6 +73,7 @@ class LoopHistory:
         self.first_step, self._follows_same = state["first_step"], state["follows_same"]
         self._at_start, before, after, self._loaded = state["groups"]
         self._gap = before, after
+        self._random_before_gap = state["random"] if own else {}
 
     def begin(self, loop: Loop) -> bool:
         """Call once the job has resumed. Returns False if it had left this loop for a later one."""
@@ -89,6 +95,7 @@ class LoopHistory:
         if self._latest is not None and self._latest != loop:
             self._earlier[self._latest] = self._has_ended
         self._gap, self._at_end = (self._at_end, self._groups()), {}
+        self._random_before_gap, self._random_at_end = self._random_at_end, {}
         self._follows_same = self._latest == loop
         self._latest, self._has_ended, self.first_step = loop, False, self._step()
 
@@ -97,14 +104,18 @@ class LoopHistory:
         if self._is_skipping or self._is_before_saved_state(loop):
             self._keep_state()
         else:
-            self._has_ended, self._at_end = True, self._groups()
+            self._has_ended = True
+            self._note_end()
 
     def leave(self, loop: Loop) -> None:
         """Call when the script breaks out of the loop that has begun last."""
         if self._follows_same and loop == self._saved_latest and self._state.has_loaded_only:
             self._keep_state()  # the saved loop has the same total, but would have taken a step
         else:
-            self._at_end = self._groups()
+            self._note_end()
+
+    def _note_end(self) -> None:
+        self._at_end, self._random_at_end = self._groups(), rng.get_state()
 
     def _keep_state(self) -> None:
         self._is_behind, self._is_skipping = True, False
@@ -113,6 +124,8 @@ class LoopHistory:
         if self._saved_latest is None:  # without a record, any value that the script sets next applies
             self._gap = self._groups(), self._groups()
         self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
+        if self._random_before_gap:  # and so has a random split of the data
+            rng.set_state(self._random_before_gap)
 
     def _replaced_by_setup(self) -> _Groups:
         """Returns the loaded values that the script may have replaced with those for its first loop."""

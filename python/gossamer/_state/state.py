@@ -883,7 +883,7 @@ class TrainingState:
 
     def _load_scheduler(self, name: str, scheduler: LRScheduler, compares: bool) -> None:
         own = self._settings[name][-1]
-        script = ScriptValues(scheduler, {key: text for key, text in own.items() if key != "class"})
+        script = ScriptValues(scheduler, own)
         self._load_object(name, scheduler)
         # A scheduler's state lacks the learning rate, which its constructor has reset to that of step 0.
         self._optimizer_states.restore_groups(scheduler.optimizer)

@@ -296,7 +296,7 @@ class StepBoundaries:
             return
         step, state = self.loop.step, self._state
         may_start_over = step == self._history.first_step or state.restores_data or state.changes.accepts
-        self.first_batches.begin_iteration(step, may_start_over)
+        self.first_batches.begin_iteration(step, self.loop.open_total, may_start_over)
 
     def _check_unregistered(self) -> None:
         """A new job is refused. One that has resumed goes on, because it has progress to lose."""

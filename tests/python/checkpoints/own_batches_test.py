@@ -161,6 +161,7 @@ def count_steps(batches, epochs=(2, 2), equalizes=False, settings=None, **option
     [
         ((4, 6), {}, [0, 0]),
         ((97, 100), {}, [0, 0]),
+        ((0, 4), {}, [0, 0]),
         ((4, 5), {}, [8, 10]),
         ((98, 100), {"epochs": (1, 1)}, [98, 100]),
         ((4, 6), {"equalizes": True}, [12, 12]),

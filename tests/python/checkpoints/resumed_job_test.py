@@ -108,6 +108,12 @@ def test_changed_hyperparameter_is_refused_until_it_is_accepted(kind, order, cha
     assert run(scheduled, kind, order=order, **change) == pytest.approx(expected[18:])
 
 
+def test_other_class_of_scheduler_is_refused():
+    run(scheduled, "cosine", stop=5)
+    with raises("ConfigError", "is OneCycleLR here, but CosineAnnealingLR in the checkpoint"):
+        run(scheduled, "one-cycle")
+
+
 def test_script_that_assigns_its_rate_is_not_refused():
     def train(lr, stop=None):
         model, rates = scalar_model(), []
@@ -172,6 +178,20 @@ def test_rate_that_the_script_sets_between_loops_applies():
     assert run(train, 0.08) == [0.04, 0.02]
 
 
+def test_code_between_loops_draws_the_same_random_numbers():
+    def train(stop=None):
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+        with job(model, optimizer) as gossip:
+            for total in 2, 8:
+                split = torch.randperm(20).tolist()
+                for _ in gossip.steps(total):
+                    take_step(gossip, optimizer, stop, torch.rand(()))
+        return split
+
+    assert run(train, stop=4) == run(train, stop=6) == run(train)
+
+
 def stages(kind, stop=None, first_lr=0.05, out="out"):
     model = torch.nn.Sequential(scalar_model(0.5), scalar_model(0.5))
     optimizer = torch.optim.SGD(model[1].parameters(), lr=0.1, momentum=0.5)
@@ -203,12 +223,12 @@ def test_stages_that_set_up_their_optimizer_resume_in_the_right_one(kind, first_
 # Data that starts over
 
 
-def cycle(period, stop=None, follows_step=False):
+def cycle(period, stop=None, follows_step=False, total=12):
     model, seen = scalar_model(), []
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     batches = itertools.cycle(range(period))
     with job(model, optimizer) as gossip:
-        for step in gossip.steps(12):
+        for step in gossip.steps(total):
             with gossip.averaged_model():  # an evaluation precedes the first batch
                 pass
             seen.append(step % period if follows_step else next(batches))
@@ -222,6 +242,11 @@ def test_data_that_starts_over_is_refused_until_that_is_accepted(accept):
         run(cycle, 100)
     accept()
     assert run(cycle, 100)[:3] == [0, 1, 2]
+
+
+def test_job_of_several_long_passes_can_be_extended():
+    run(cycle, 70, total=140)
+    assert run(cycle, 70, total=143) == [0, 1, 2]
 
 
 def test_batch_that_the_script_has_fetched_ahead_is_not_refused():

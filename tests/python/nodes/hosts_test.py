@@ -303,7 +303,7 @@ def test_uneven_epochs_with_adam_and_checkpoints(tmp_path):
         with join(model, optimizer, exact_steps=2, checkpoint={"every": "2 steps"}) as gossip:
             gossip.resume(tmp_path)
             first = gossip.step
-            for _, batches in gossip.epochs(range([0, 4, 3, 4][rank()]), 3):
+            for _, batches in gossip.epochs(range([0, 4, 3, 4][rank()]), 3, allow_uneven=True):
                 for _ in batches:
                     train(model, optimizer, 1, gossip.step)
         return first, flat(model)

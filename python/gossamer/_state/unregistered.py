@@ -4,7 +4,6 @@ Neither is reachable from the optimizer or the model, so they are noticed when t
 """
 
 import contextlib
-import functools
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
@@ -19,16 +18,17 @@ from .._comm.communicator import Communicator
 from .._comm.serialization import encode
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
-from .._runtime.peer import WorkerHandle
+from .observed_calls import ObservedCalls
 
-_USES = (
+_USES = [
     (AveragedModel, "update_parameters"),
     (LRScheduler, "step"),
     (ReduceLROnPlateau, "step"),
     (lr_scheduler.ChainedScheduler, "step"),
     (lr_scheduler.CosineAnnealingWarmRestarts, "step"),
     (lr_scheduler.SequentialLR, "step"),
-)
+]
+_uses = ObservedCalls(_USES)
 _MAX_PARTS = 64  # a longer list in a registered object holds data
 
 
@@ -57,7 +57,7 @@ class UnregisteredObjects:
         self._adopted: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._pending: dict[str, Any] = {}  # the loaded states of those
         self._is_in_call = False
-        comm.peer.cleanup.enter_context(_observing_uses(comm.peer, self))
+        comm.peer.cleanup.enter_context(_uses.reporting_to(comm.peer, self._use))
 
     # The state
 
@@ -101,20 +101,21 @@ class UnregisteredObjects:
         for value in self._used:
             self._seen.pop(value, None)
 
-    @contextlib.contextmanager
-    def using(self, value: Any) -> Iterator[None]:
-        """Wraps a call of a scheduler or an averaged model. Those of its parts inside it do not count."""
-        was_in_call, self._is_in_call = self._is_in_call, True
+    def _use(self, value: Any, call: Callable[[], Any]) -> Any:
+        """Makes a call of a scheduler or an averaged model. Those of its parts inside it do not count."""
+        if self._is_in_call or value in self._covered:
+            return call()
+        self._is_in_call = True
         try:
-            if not was_in_call:
-                self.note_use(value)
-            yield
+            self.note_use(value)
+            return call()
         finally:
-            self._is_in_call = was_in_call
+            self._is_in_call = False
 
-    def is_covered(self, value: Any) -> bool:
-        """Returns whether an object is known to be registered."""
-        return value in self._covered
+    def note_copy(self, module: nn.Module) -> None:
+        """The script has updated this copy of the model by hand."""
+        if not any(module in list(owner.modules()) for owner in self._used if isinstance(owner, nn.Module)):
+            self._seen[module] = None
 
     def is_new(self, value: Any) -> bool:
         """Returns whether an object is neither registered nor has been used."""
@@ -146,7 +147,9 @@ class UnregisteredObjects:
         """Returns an unregistered object's description and the name for it, if any has been noticed."""
         for value in list(self._seen):
             if not (self._search(value) or isinstance(value, ReduceLROnPlateau)):  # see note_use()
-                return f"the {type(value).__name__}", "ema" if isinstance(value, nn.Module) else "scheduler"
+                if isinstance(value, nn.Module):
+                    return f"a copy of the model ({type(value).__name__})", "ema"
+                return f"the {type(value).__name__}", "scheduler"
         # A scheduler that has not been called since joining has only left this mark.
         marked = [each for each in self._optimizers.updaters if hasattr(each.step, "_wrapped_by_lr_sched")]
         if marked:
@@ -208,36 +211,3 @@ def _parts(value: Any, depth: int = 4) -> Iterator[Any]:
         members = [*members, *(value.values() if isinstance(value, Mapping) else value)]
     for member in members:
         yield from _parts(member, depth - 1)
-
-
-_by_peer: dict[WorkerHandle | None, UnregisteredObjects] = {}
-_patches = contextlib.ExitStack()
-
-
-@contextlib.contextmanager
-def _observing_uses(peer: WorkerHandle, observer: UnregisteredObjects) -> Iterator[None]:
-    """Simulated peers share one set of patches."""
-    if not _by_peer:
-        for owner, name in _USES:
-            original = vars(owner)[name]
-            _patches.callback(setattr, owner, name, original)
-            setattr(owner, name, _observed(original))
-    _by_peer[peer] = observer
-    try:
-        yield
-    finally:
-        del _by_peer[peer]
-        if not _by_peer:
-            _patches.close()
-
-
-def _observed(method: Callable[..., Any]) -> Callable[..., Any]:
-    @functools.wraps(method)
-    def observe_and_call(value: Any, *args: Any, **kwargs: Any) -> Any:
-        observer = None if torch.compiler.is_compiling() else _by_peer.get(WorkerHandle.current())
-        if observer is None or observer.is_covered(value):
-            return method(value, *args, **kwargs)
-        with observer.using(value):
-            return method(value, *args, **kwargs)
-
-    return observe_and_call

@@ -12,7 +12,6 @@ from torch.optim.swa_utils import AveragedModel
 from .._checks.all_checks import Checks
 from .._comm.communicator import Communicator
 from .._comm.local_group import Call
-from .._comm.tensors import checksum
 from .._core import Attendance, StateSource, Terminated
 from .._optim.estimators import Estimators
 from .._optim.moments import average_moments
@@ -24,6 +23,7 @@ from .._runtime.peer import WorkerHandle
 from .._state.first_batches import FirstBatches
 from .._state.loads import WeightLoadTracker
 from .._state.loop_history import Loop, LoopHistory
+from .._state.model_copies import ModelCopies, has_weights_of
 from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .buffers import BufferSync
@@ -131,6 +131,7 @@ class StepBoundaries:
         self._history = LoopHistory(state, optimizers, lambda: self.loop.step)
         self.first_batches = FirstBatches(comm)
         state.records.update(loops=self._history, first_batches=self.first_batches)
+        self._copies = ModelCopies(comm)
         state.on_undo = loads.mark
         self.after_loop: Callable[[], None] = lambda: None
         self._watched: object = None  # the latest loop
@@ -144,6 +145,7 @@ class StepBoundaries:
         """
         name = Loop(unit, int(total))
         self._iterations, self._watched = 0, name
+        self._copies.stop()
         self._state.unregistered.begin_loop()
         if unit:
             self.loop.continue_run()
@@ -157,6 +159,8 @@ class StepBoundaries:
             # An abandoned loop may be finalized at any time, also during a call of the worker.
             if WorkerHandle.current() is self._peer:
                 with contextlib.suppress(Error, Terminated):
+                    if self._watched is name:
+                        self._copies.stop()
                     if unit and self._watched is name:
                         self._history.leave(name)
                     for check in self._checks:
@@ -227,6 +231,7 @@ class StepBoundaries:
         """Collective: swaps in the averaged model."""
         self.before_collective("averaged_model()")
         self.step.before_using_model()
+        self._note_copies()  # one that the block overwrites differs from the local model, but has no state
         self.guard.check()
         self._comm.check_model()
         with self._peer.evaluation(Attendance.REQUIRED):
@@ -270,6 +275,8 @@ class StepBoundaries:
     def _end_iteration(self, has_stepped: bool) -> None:
         self.backward.forget_pass()
         self.step.end_iteration(has_stepped)
+        if self._iterations < _FIRST_ITERATIONS:
+            self._note_copies()
         # Loops may or may not advance their schedulers if GradScaler skips a step.
         if self.step.updated_in_iteration:
             self._state.end_iteration()
@@ -281,6 +288,8 @@ class StepBoundaries:
                 self._state.check_optimizers()
         if not self.loop.in_iteration:
             self.evaluations.end_plain_step()
+        elif self._iterations < _FIRST_ITERATIONS and self._is_resumable:
+            self._copies.watch()
 
     # Objects that would start over
 
@@ -289,6 +298,10 @@ class StepBoundaries:
         """Whether the loop saves checkpoints, from which a later job would continue."""
         checkpointer = self._peer.checkpointer
         return checkpointer.enabled and (self.resumes or checkpointer.requested or not WorkerHandle.simulated)
+
+    def _note_copies(self) -> None:
+        for module in self._copies.updated():
+            self._state.unregistered.note_copy(module)
 
     def _watch_first_batches(self) -> None:
         if not self._is_resumable:
@@ -343,7 +356,8 @@ class StepBoundaries:
         if unregistered.note_use(module) or not (is_new and self._state.has_loaded and self._is_resumable):
             return
         remedy = "call gossip.register_state(ema=ema) before the loop"
-        if self._state.has_loaded_only and not (self._state.changes.accepts or self._is_like_model(module)):
+        is_untrained = self._state.has_loaded_only and not has_weights_of(module, self._comm.flat.model)
+        if is_untrained and not self._state.changes.accepts:
             raise ConfigError(
                 f"the job has resumed at step {self.loop.step} without a state for this "
                 f"{type(module).__name__}, so it is untrained; {remedy} in a new job or, to use it all the "
@@ -355,8 +369,3 @@ class StepBoundaries:
                 f"has started over; {remedy}",
                 stacklevel=4,
             )
-
-    def _is_like_model(self, module: nn.Module) -> bool:
-        """Returns whether the script has just copied the model's weights into a module."""
-        pairs = zip(module.parameters(), self._comm.flat.model.parameters(), strict=False)
-        return all(checksum(theirs) == checksum(own) for theirs, own in pairs)

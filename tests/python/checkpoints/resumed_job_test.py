@@ -305,6 +305,67 @@ def test_one_registered_scheduler_does_not_hide_another():
         run(train)
 
 
+def interpolate(other, model):
+    for theirs, own in zip(other.parameters(), model.parameters(), strict=True):
+        theirs.data.lerp_(own.data, 0.1)
+
+
+def interpolate_state(other, model):
+    for theirs, own in zip(other.state_dict().values(), model.state_dict().values(), strict=True):
+        theirs.copy_(0.9 * theirs + 0.1 * own)
+
+
+def overwrite(other, model):
+    other.load_state_dict(model.state_dict())
+
+
+def overwrite_in_bfloat16(other, model):
+    for theirs, own in zip(other.bfloat16().parameters(), model.parameters(), strict=True):
+        theirs.data.copy_(own)
+
+
+def overwrite_with_rounding(other, model):
+    for theirs, own in zip(other.parameters(), model.parameters(), strict=True):
+        theirs.data.copy_((own * 64).ceil() / 64)
+
+
+def only_read(other, model):
+    sum(parameter.sum() for parameter in other.parameters())
+
+
+@pytest.mark.parametrize(
+    ("update", "registers", "is_refused"),
+    [
+        (interpolate, False, True),
+        (interpolate_state, False, True),
+        (interpolate, True, False),
+        (overwrite, False, False),
+        (overwrite_in_bfloat16, False, False),
+        (overwrite_with_rounding, False, False),
+        (only_read, False, False),
+        (
+            lambda _, model: interpolate(copy.deepcopy(model).apply(torch.nn.Linear.reset_parameters), model),
+            False,
+            False,
+        ),
+    ],
+)
+def test_copy_that_the_script_updates_by_hand_must_be_registered(update, registers, is_refused):
+    def train():
+        model, original = scalar_model(), torch.nn.Module.state_dict
+        optimizer, other = torch.optim.SGD(model.parameters(), lr=0.01), copy.deepcopy(model)
+        with job(model, optimizer) as gossip:
+            if registers:
+                gossip.register_state(ema=torch.nn.ModuleList([other]))
+            for step in gossip.steps(8):
+                assert torch.nn.Module.state_dict is original and not (is_refused and step > 0)
+                take_step(gossip, optimizer)
+                update(other, model)
+
+    with raises("ConfigError", "register_state(ema=ema)") if is_refused else contextlib.nullcontext():
+        run(train)
+
+
 def own_average(stop=None, registers=False, every=10, fails=False):
     """Returns the sum of the weights of all steps, which a copy of the model keeps."""
     model = scalar_model()
@@ -314,7 +375,7 @@ def own_average(stop=None, registers=False, every=10, fails=False):
             gossip.register_state(ema=total)
         for _ in gossip.steps(20):
             take_step(gossip, optimizer, stop)
-            total.weight.data += model.weight.data
+            total.weight.data += model.weight.data  # which calls no method of the copy
             if gossip.step % every == 0:
                 gossip.average_module(total)
         if fails:

@@ -73,9 +73,17 @@ class Task:
         _check_samples("train", self.train)
         _check_samples("test", self.test)
 
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"train": _without_rest(self.train), "test": _without_rest(self.test)}
+
     def __repr__(self) -> str:
         samples = f"{len(self.train[0])} training and {len(self.test[0])} test samples"
         return f"<Task: {type(self.model).__name__}, {samples}>"
+
+
+def _without_rest(samples: tuple[Tensor, Tensor]) -> tuple[Tensor, ...]:
+    """A pickle has the whole storage of a slice, which a sweep would send to its workers with each run."""
+    return tuple(each.clone() if each.untyped_storage().nbytes() > each.nbytes else each for each in samples)
 
 
 def _check_samples(name: str, samples: Any) -> None:

@@ -96,6 +96,7 @@ class TaskModel:
         self._size = sum(self._sizes)
         self._own = _ThreadState(self._model, threading.get_ident(), self._size)
         self._has_computed = False
+        self._before_first_pass: SharedState | None = None  # while that pass runs
 
         # With requires_grad, an enclosing torch.autocast would keep the weights of the first evaluation.
         self._tested_model = _copy_model(task).requires_grad_(False)
@@ -245,6 +246,8 @@ class TaskModel:
         state = parameters | buffers  # functional_call() stores the buffers that the model replaces here
         state |= {name: state[first] for name, first in self._ties.items() if first in state}
         outputs = torch.func.functional_call(self._own.model, state, (inputs,), tie_weights=False)
+        if self._before_first_pass and self._before_first_pass.changed_attribute():
+            self._runner.is_thread_safe = False  # the loss may take a value from the model in that way
         loss = self._task.loss(outputs, targets)
         if not isinstance(loss, Tensor) or loss.ndim != 0:
             found = (
@@ -291,7 +294,9 @@ class TaskModel:
             yield
             return
         state = SharedState(model=self._model, loss=self._task.loss, transform=self._task.transform)
+        self._before_first_pass = state
         yield
+        self._before_first_pass = None
         if name := state.changed_generator():
             raise ConfigError(
                 f"the task draws random numbers from {name}, which the peers would share; use PyTorch's "

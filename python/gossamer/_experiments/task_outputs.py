@@ -5,6 +5,7 @@ A loss with ignored targets or weights is not the mean of its values on batches,
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any
 
@@ -13,7 +14,6 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
 _BATCH_SIZE = 1024
-_FIRST_BATCH_SIZE = 2  # differs from the next one's, so that the shapes show the dimension of the samples
 
 
 class _CannotJoinError(Exception):
@@ -24,7 +24,10 @@ def predict_all(predict: Callable[[Tensor], Any], indices: Tensor) -> Any:
     """Returns ``predict(indices)``, from smaller batches if their outputs can be joined."""
     if len(indices) <= _BATCH_SIZE:
         return predict(indices)
-    batches = [indices[:_FIRST_BATCH_SIZE], *indices[_FIRST_BATCH_SIZE:].split(_BATCH_SIZE)]
+    count = math.ceil(len(indices) / _BATCH_SIZE)
+    bounds = [len(indices) * index // count for index in range(1, count)]
+    bounds[0] -= 1  # if the sizes differ, the shapes show the dimension of the samples
+    batches = indices.tensor_split(bounds)
     try:
         return _join([predict(batch) for batch in batches], [len(batch) for batch in batches])
     except _CannotJoinError:

@@ -27,9 +27,14 @@ def seed_generator(device: torch.device, seed: int) -> None:
 
 
 class SliceRunner:
-    """Calls a function for each slice of peers. Call ``close()`` afterwards."""
+    """Calls a function for each slice of peers. Call ``close()`` afterwards.
+
+    Attributes:
+        is_thread_safe: Whether slices may run at the same time. The first slice always runs alone.
+    """
 
     def __init__(self, device: torch.device) -> None:
+        self.is_thread_safe = True
         self._device = device
         self._is_on_cpu = device.type == "cpu"
         self._pool = futures.ThreadPoolExecutor(len(os.sched_getaffinity(0)), "gossamer gradients")
@@ -41,7 +46,7 @@ class SliceRunner:
         if self._is_on_cpu and len(slices) > 1 and elements not in self._is_random:
             self._is_random[elements] = self._compute_alone(slices.pop(0), seeds, compute)
         # All threads would draw from PyTorch's global generator, in any order.
-        if len(slices) == 1 or self._is_random.get(elements, True):
+        if len(slices) == 1 or self._is_random.get(elements, True) or not self.is_thread_safe:
             for part in slices:
                 self._compute_alone(part, seeds, compute)
         else:

@@ -1,6 +1,8 @@
 """A task in lockstep has the engine's results, on any number of cores and with bounded slices."""
 
 import os
+import pickle
+import threading
 from pathlib import Path
 
 import pandas
@@ -81,7 +83,7 @@ def test_results_and_files_are_those_of_the_engine(settings, capsys, monkeypatch
     engine, said = run("engine", SLOW | NEEDS_ENGINE)
     assert said.startswith("simulating on the engine, because the network has ")
 
-    assert sorted(os.listdir("lockstep")) == sorted(os.listdir("engine"))
+    assert set(os.listdir("lockstep")) == set(os.listdir("engine")) - {"accounts.pb"}
     assert_equal(local_models("lockstep"), local_models("engine"))
     torch.testing.assert_close(*(load_file(f"{out}/model.safetensors") for out in ("lockstep", "engine")))
 
@@ -118,6 +120,25 @@ def test_slices_give_the_gradients_of_one_call(slices, monkeypatch):
     gossamer.simulate(make_task(nn.BatchNorm1d(8)), 20, out="whole", trainer=TRAINER, **D_PSGD)
     assert slices[0] < slices[-1] == 20
     torch.testing.assert_close(local_models("sliced"), local_models("whole"), rtol=1e-4, atol=2e-5)
+
+
+def test_hook_may_pass_an_activation_to_the_loss(slices):
+    task, stored, threads = make_task(), {}, set()
+    task.model[1].register_forward_hook(lambda _, inputs, outputs: stored.update(hidden=outputs))
+
+    def loss(outputs, targets):
+        threads.add(threading.get_ident())
+        return cross_entropy(outputs, targets) + stored.pop("hidden").square().mean()
+
+    gossamer.simulate(gossamer.Task(task.model, loss, task.train, task.test), 20, trainer=TRAINER, **D_PSGD)
+    assert len(threads) == 1 and max(slices) < 20
+
+
+def test_pickled_task_has_only_its_own_samples():
+    inputs, labels = torch.zeros(100_000, FEATURES), torch.zeros(100_000, dtype=torch.int64)
+    task = gossamer.Task(make_task().model, cross_entropy, (inputs[:9], labels[:9]), (inputs[:5], labels[:5]))
+    pickled = pickle.dumps(task)
+    assert len(pickled) < 20_000 and torch.equal(pickle.loads(pickled).train[0], inputs[:9])
 
 
 def test_error_in_a_later_slice_ends_the_run(slices):

@@ -273,6 +273,15 @@ def test_test_loss_is_that_of_the_whole_test_set(finish, loss):
     assert results.runs.test_loss[0] == pytest.approx(loss(model(tokens), targets).item(), rel=1e-5)
 
 
+@pytest.mark.parametrize("count", [1025, 1027, 2048])
+def test_no_test_batch_is_tiny(count):
+    model = mlp(nn.BatchNorm1d(8, track_running_stats=False))
+    test = samples(count, 3)
+    results, saved = train(task_of(model, test=test), trainer={"steps": 3}, **D_PSGD)
+    model.load_state_dict(saved["model"])
+    assert results.runs.test_loss[0] == pytest.approx(cross_entropy(model(test[0]), test[1]).item(), rel=0.01)
+
+
 @pytest.mark.parametrize("is_training", [True, False])
 def test_batch_norm_stays_in_evaluation_mode_within_a_model_that_trains(is_training):
     model = mlp(nn.BatchNorm1d(8), nn.BatchNorm1d(8)).train(is_training)

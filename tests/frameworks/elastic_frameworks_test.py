@@ -54,6 +54,11 @@ class Model(lightning.LightningModule):
         self.scheduler = torch.optim.lr_scheduler.LambdaLR(self.optimizer, lambda step: 1 - step / STEPS)
         self.owner = None  # has the `gossip` attribute
 
+    def without_schedule(self):
+        """Returns a new optimizer, for a script that would have to prepare the scheduler of the first."""
+        self.optimizer = torch.optim.SGD(self.parameters(), 0.1, momentum=0.5)
+        return self.optimizer
+
     def forward(self, labels):
         step = self.owner.gossip.step
         record = {"step": step, "weight": self.linear.weight.item()}
@@ -410,7 +415,7 @@ def with_accumulation(model, max_steps, sampler):
     """Each member seeds its script in another way, and has a loader with batches of one sample."""
     torch.seed()
     model.owner = accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
-    model, optimizer = accelerator.prepare(model, model.optimizer)
+    model, optimizer = accelerator.prepare(model, model.without_schedule())
     gossip = accelerator.gossip
     options = {"shuffle": True}
     if sampler == "distributed":
@@ -492,7 +497,7 @@ def test_balanced_member_cannot_read_more_than_its_share(tmp_path, monkeypatch):
         model.owner = accelerator = GossipAccelerator(
             cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS
         )
-        accelerator.prepare(model, model.optimizer)
+        accelerator.prepare(model, model.without_schedule())
         with pytest.raises(gossamer.ConfigError, match="has asked for more"):
             list(accelerator.prepare_training_data(DataLoader(SAMPLES)))
         accelerator.end_training()
@@ -633,7 +638,7 @@ def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
     def train(model):
         model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
         training, validation = (accelerator.prepare_data_loader(DataLoader(range(4))) for _ in range(2))
-        accelerator.prepare(model, model.optimizer)
+        accelerator.prepare(model, model.without_schedule())
         with pytest.raises(gossamer.ConfigError, match="prepare_training_data"):
             accelerator.backward(model(**SAMPLES[0])["loss"])
         assert accelerator.prepare_training_data(training) is training
@@ -800,7 +805,7 @@ def test_lightning_member_cannot_ignore_a_limit_of_its_batches(options, tmp_path
 
 def prepare(model, *loaders):
     model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
-    accelerator.prepare(model, model.optimizer)
+    accelerator.prepare(model, model.without_schedule())
     return accelerator, *map(accelerator.prepare_training_data, loaders)
 
 
@@ -1004,7 +1009,7 @@ def test_members_do_not_resume_with_another_pretrained_model(train, tmp_path, mo
 def read_in_steps(model, data, total, reads=None):
     """Returns the warnings of a loop that takes ``reads`` batches per step, or else its share."""
     accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
-    model, optimizer = accelerator.prepare(model, model.optimizer)
+    model, optimizer = accelerator.prepare(model, model.without_schedule())
     gossip = accelerator.gossip
     batches = iter(accelerator.prepare_training_data(DataLoader(data)))
     with warnings.catch_warnings(record=True) as caught:
@@ -1022,7 +1027,7 @@ def read_in_steps(model, data, total, reads=None):
 def test_members_reject_an_iterator_for_each_micro_batch(tmp_path, monkeypatch):
     def train(model):
         accelerator = GossipAccelerator(cpu=True, gradient_accumulation_steps=2, gossip=SETTINGS)
-        model, optimizer = accelerator.prepare(model, model.optimizer)
+        model, optimizer = accelerator.prepare(model, model.without_schedule())
         loader = accelerator.prepare_training_data(DataLoader(range(64), shuffle=True))
         for _ in accelerator.gossip.steps(1):
             for _ in range(2):

@@ -41,7 +41,8 @@ class ScriptValues:
 
 def _unwrap(value: Any, attribute: str) -> Any:
     """Returns what is inside a wrapper of Accelerate."""
-    return getattr(value, attribute) if type(value).__module__.startswith("accelerate.") else value
+    is_wrapper = any(kind.__module__.startswith("accelerate.") for kind in type(value).__mro__)
+    return getattr(value, attribute) if is_wrapper else value
 
 
 @dataclasses.dataclass

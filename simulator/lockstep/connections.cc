@@ -14,16 +14,16 @@ constexpr std::size_t kHelloBytes = 92;
 
 std::uint64_t key_of_connection(PeerId from, PeerId to) { return std::uint64_t{from} << 32 | to; }
 
-bool has_any_limit(const NetworkOptions& network) {
+}  // namespace
+
+bool has_bandwidth_limit(const NetworkOptions& network) {
   const auto limits_link = [](const LinkOptions& link) { return link.bandwidth.value_or(0) > 0; };
   const auto limits_uplink = [](const RackOptions& rack) { return rack.uplink > 0; };
-  return network.bandwidth > 0 || network.nic_bandwidth > 0 || network.per_message > Duration::zero() ||
+  return network.bandwidth > 0 || network.nic_bandwidth > 0 ||
          std::ranges::any_of(network.links, limits_link) ||
          std::ranges::any_of(network.racks, limits_uplink) ||
          std::ranges::any_of(network.pods, limits_uplink);
 }
-
-}  // namespace
 
 class Connections::PayloadMessage final : public Wires::Message {
  public:
@@ -63,7 +63,7 @@ Connections::Connections(EventQueue& queue, const NetworkOptions& network, const
     : queue_(queue),
       wires_(queue, network, setup.peers),
       window_(setup.window),
-      limits_bandwidth_(has_any_limit(network)),
+      limits_bandwidth_(has_bandwidth_limit(network)),
       seed_(setup.seed),
       wake_(std::move(wake)),
       hosts_(setup.peers) {}

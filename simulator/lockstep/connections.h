@@ -20,6 +20,9 @@
 
 namespace gossamer::sim {
 
+// Whether any link, NIC or uplink has one.
+bool has_bandwidth_limit(const NetworkOptions& network);
+
 // One direction between two peers. The counts are of payloads.
 struct Connection {
   PeerId from = 0;

@@ -3,8 +3,10 @@
 
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
+#include "simulator/lockstep/connections.h"
 #include "simulator/lockstep/lockstep.h"
 #include "simulator/lockstep/step_clock.h"
+#include "topologies/topology_spec.h"
 
 namespace gossamer::sim {
 namespace {
@@ -50,6 +52,22 @@ std::string_view obstacle_in_training(const RunConfig& run) {
   return {};
 }
 
+bool draws_directed_graphs(const RunConfig& run) {
+  const auto topology = make_topology(run.topology);
+  return topology && (*topology)->period() == 0 && !(*topology)->properties().symmetric.value_or(false);
+}
+
+// The clock's times for these runs can be more than 5 % off the engine's.
+std::string_view obstacle_in_timing(const RunConfig& run, const NetworkOptions& network) {
+  constexpr int kLatenciesPerStep = 10;
+  if (run.buffer_mib > 0) return "sets buffer_mib";
+  const bool is_limited = has_bandwidth_limit(network);
+  if (is_limited && run.trainer.straggler.factor != 1) return "has a straggler, and a limited bandwidth";
+  const bool is_slow = is_limited || kLatenciesPerStep * network.latency.mean() > network.compute.mean();
+  if (is_slow && draws_directed_graphs(run)) return "draws a directed graph in each round, on a slow network";
+  return {};
+}
+
 }  // namespace
 
 std::string obstacle_to_lockstep(const SimulationSetup& setup) {
@@ -57,7 +75,8 @@ std::string obstacle_to_lockstep(const SimulationSetup& setup) {
   if (has_test_hooks(setup)) return "a test observes the engine";
   if (find_algorithm(setup.run.algorithm) == nullptr || is_custom(setup.run))
     return "the algorithm is not built in";
-  for (const std::string_view obstacle : {obstacle_in_exchange(setup.run), obstacle_in_training(setup.run)})
+  for (const std::string_view obstacle : {obstacle_in_exchange(setup.run), obstacle_in_training(setup.run),
+                                          obstacle_in_timing(setup.run, setup.network)})
     if (!obstacle.empty()) return fmt::format("the run {}", obstacle);
   if (const std::string_view obstacle = obstacle_to_step_clock(setup.network); !obstacle.empty())
     return fmt::format("the network has {}", obstacle);

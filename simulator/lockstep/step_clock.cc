@@ -312,6 +312,11 @@ std::string_view obstacle_to_step_clock(const NetworkOptions& network) {
   if (network.clock_drift > 0) return "drifting clocks";
   if (!network.changes.empty()) return "speeds that change";
   if (network.parameters > 0) return "an emulated model";
+  if (network.per_message > Duration::zero()) return "a cost per message";
+  // Some peers are then always late. How long the engine holds their payloads back depends on the round trips
+  // that it has happened to measure, which can change the time of a round by a third.
+  const bool is_unequal = !network.stragglers.empty() || !network.racks.empty() || !network.links.empty();
+  if (is_unequal && has_bandwidth_limit(network)) return "unequal peers or links, and a limited bandwidth";
   return {};
 }
 

@@ -51,10 +51,10 @@ std::string draw_network(Random& random) {
       "latency: {exponential: 1 ms, least: 1 ms}, nic_bandwidth: 50 Mbit/s",
       "nic_bandwidth: 10 Mbit/s",
       "nic_bandwidth: 5 Mbit/s, latency: 10 ms",
-      "nic_bandwidth: 1 Gbit/s, per_message: 100 us",
+      "nic_bandwidth: 1 Gbit/s",
       "bandwidth: 5 Mbit/s, latency: 2 ms",
-      "routed: false, links: [{from: 0, to: 1, bandwidth: 2 Mbit/s}, {from: 2, to: 3, latency: 15 ms}]",
-      "nic_bandwidth: 100 Mbit/s, racks: [{peers: 0-2, uplink: 10 Mbit/s}, {peers: 3-5, uplink: 20 Mbit/s}]"};
+      "routed: false, links: [{from: 0, to: 1, latency: 40 ms}, {from: 2, to: 3, latency: 15 ms}]",
+      "racks: [{peers: 0-2, latency: 5 ms}, {peers: 3-5, latency: 8 ms}]"};
   const std::vector<std::string> steps = {"compute: 10 ms", "compute: 1 ms",
                                           "compute: {lognormal: 10 ms, sigma: 0.4}",
                                           "stragglers: [{peer: 2, factor: 3}]"};
@@ -89,7 +89,7 @@ Sets draw_settings(Random& random, const Algorithm& algorithm) {
       {{"trainer.optimizer.name", "adamw"}, {"trainer.optimizer.learning_rate", "0.01"}, {"lr_scale", "2"}},
       {{"trainer.gradient_accumulation_steps", "2"}},
       {{"outer.momentum", "0.5"}, {"synchronization.local_steps", "2"}},
-      {{"buffer_mib", "0.0625"}}};
+      {{"trainer.dimension", "200000"}, {"trainer.steps", "10"}}};
   Sets sets = {{"algorithm", std::string(algorithm.name)}, {"trainer.optimizer.learning_rate", "0.05"}};
   if (algorithm.uses_graph && random.below(4) > 0)
     sets.emplace_back("topology.family", pick(random, families));
@@ -211,11 +211,21 @@ TEST(Lockstep, LeavesOtherRunsToTheEngine) {
        std::vector<Sets>{{{"algorithm", "auto"}},
                          {{"algorithm", "d-psgd"}, {"trainer.optimizer.name", "adamw"}, {"lr_scale", "auto"}},
                          {{"algorithm", "d-psgd"}, {"trainer.optimizer.clip", "1"}},
+                         {{"algorithm", "d-psgd"}, {"buffer_mib", "0.01"}},
                          {{"algorithm", "d-psgd"}, {"overlap", "delayed"}}})
     EXPECT_NE(sim::obstacle_to_lockstep(setup_of(sets, 8)), "") << describe(sets);
   EXPECT_EQ(sim::obstacle_to_lockstep(
                 setup_of({{"algorithm", "d-psgd"}}, 8, "{links: [{from: 0, to: 1, loss: 0.1}]}")),
             "the network has lossy links");
+  for (const char* network : {"{per_message: 1 ms}", "{racks: [{peers: 0-3, uplink: 1 Mbit/s}]}",
+                              "{nic_bandwidth: 1 Mbit/s, stragglers: [{peer: 1, factor: 2}]}"})
+    EXPECT_NE(sim::obstacle_to_lockstep(setup_of({{"algorithm", "d-psgd"}}, 8, network)), "") << network;
+  const auto on_slow_links = [](const char* family) {
+    const Sets sets = {{"algorithm", "d-psgd"}, {"topology.family", family}};
+    return sim::obstacle_to_lockstep(setup_of(sets, 8, "{latency: 30 ms}"));
+  };
+  EXPECT_EQ(on_slow_links("random-matching"), "");
+  EXPECT_NE(on_slow_links("epidemic"), "");
   sim::SimulationSetup faulty = setup_of({{"algorithm", "d-psgd"}}, 8);
   faulty.faults.loss = 0.01;
   EXPECT_EQ(sim::simulate_fastest_way(faulty).value().summary.transport, "simulated");

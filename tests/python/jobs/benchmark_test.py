@@ -13,7 +13,7 @@ import pytest
 import torch
 
 ROOT = Path(__file__).resolve().parents[3]
-sys.path.append(str(ROOT))
+sys.path.insert(0, str(ROOT))
 
 from benchmarks import goodput  # noqa: E402
 from benchmarks.training import report, stopwatch  # noqa: E402

@@ -16,8 +16,9 @@ void reject_misspelled_graph_keys(const YamlMap& graph, std::vector<std::string>
   for (const Family& family : families())
     for (const FamilyOption& option : family.options)
       if (std::ranges::find(known, option.key) == known.end()) known.emplace_back(option.key);
+  // Ranks list their neighbours. JSON, and thus a dict from Python, has them in quotes.
   for (const std::string& key : graph.keys())
-    if (graph.type_of_key(key) == YamlType::integer) known.push_back(key);  // a rank with its neighbours
+    if (key.find_first_not_of("0123456789") == std::string::npos) known.push_back(key);
   graph.reject_keys_except(std::move(known));
 }
 

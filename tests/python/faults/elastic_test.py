@@ -606,7 +606,8 @@ def test_resume_keeps_outer_momentum(recipe, restart):
             optimizer.zero_grad()
             (weight * torch.nn.utils.parameters_to_vector(model.parameters()) @ gradient).backward()
             optimizer.step()
-        gossip.save(directory)
+        if not states:  # a job that loads its own states is another run
+            gossip.save(directory)
         state = gossip.state_dict()
         gossip.finish()
         return state, flat(model)

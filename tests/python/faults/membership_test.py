@@ -165,7 +165,7 @@ def test_new_run_supersedes_checkpoints_of_earlier_run():
     def run(steps):
         model = mlp()
         optimizer = sgd(model)
-        with join(model, optimizer, membership={"mode": "elastic"}) as gossip:
+        with join(model, optimizer, membership={"mode": "elastic"}, force=True) as gossip:
             if not steps:
                 return gossip.resume("checkpoints")["steps"], gossip.step
             train_in_loop(gossip, optimizer, steps)

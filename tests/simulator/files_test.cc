@@ -83,7 +83,8 @@ TEST(Files, FaultsRoundTrip) {
 
 TEST(Files, ErrorsIncludeLocation) {
   for (const auto& [text, expected] : {std::pair{"latency: {uniform: [50 us, 10 us]}", "swap"},
-                                       {"latency: {normal: 1 s}", "no distribution"},
+                                       {"latency: {normal: 1 s}", "normal: unknown key; known: uniform"},
+                                       {"latency: {sigma: 1}", "no distribution"},
                                        {"latensy: 1 s", "latency"},
                                        {"bandwidth: fast Gbit/s", "1 Gbit/s"},
                                        {"emulated_model: {parameters: 25 Q}", "25.6 M"},
@@ -96,7 +97,8 @@ TEST(Files, ErrorsIncludeLocation) {
     EXPECT_EQ(rejected.error().message.find("net.yaml:1:"), 0u) << rejected.error().message;
   }
   for (const auto& [text, expected] : {std::pair{"loss: 1", "0.9"},
-                                       {"partitions: [{until: 1 s}]", "no peers"},
+                                       {"partitions: [{until: 1 s}]", "peers: required key is missing"},
+                                       {"partitions: [{until: 1 s, peers: []}]", "no peers"},
                                        {"pauses: [{at: 1 s, length: 1 s}]", "peer"},
                                        {"pauses: [{at: 1 s, every: 2 s, length: 1 s}]", "keep one"},
                                        {"partitions: [{from: 2 s, until: 1 s, peers: [0]}]", "later"}}) {

@@ -16,6 +16,7 @@ from .local_hook import add_local_hook
 
 _WATCHED_STEPS = 64  # enough to see that a small dataset returns to its first batch by itself
 _MAX_TENSORS = 8
+_SAMPLED_ELEMENTS = 256  # per tensor
 
 
 class FirstBatches:
@@ -32,6 +33,7 @@ class FirstBatches:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._digests: dict[int, list[int]] = {}  # by step
+        self._samples: dict[int, list[Tensor]] = {}  # the later ones, on their device, so that no step waits
         self._is_unchecked = False  # a state has been loaded, and no iteration has begun since
         self._compares = False
         self._started_over_at: int | None = None  # the resumed step, if it has had the first batch
@@ -41,11 +43,12 @@ class FirstBatches:
         self.is_done = False
 
     def state_dict(self) -> dict[str, Any]:
+        self._digest_samples()
         return {"digests": list(self._digests.items())}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._digests = {step: list(digest) for step, digest in state["digests"]} if state and own else {}
-        self._is_unchecked = True
+        self._samples, self._is_unchecked = {}, True
 
     def begin_iteration(self, step: int, total: int, may_start_over: bool) -> None:
         """Call before each iteration of ``steps()``, until ``is_done``.
@@ -95,19 +98,26 @@ class FirstBatches:
         if torch.compiler.is_compiling() or self._step is None or not torch.is_grad_enabled():
             return
         step, self._step, self._has_seen_inputs = self._step, None, True
-        digest = _digest((args, kwargs))
+        sample = _sample((args, kwargs))
         resumed, self._started_over_at = self._started_over_at, None
-        if resumed is not None and digest == sorted(self._digests.items())[1][1]:
+        if resumed is not None and _digest(sample) == sorted(self._digests.items())[1][1]:
             raise ConfigError(
                 f"the job has resumed at step {resumed}, but its data begins again with the first batches; "
                 "iterate with epochs(), pass a loader that has a state to register_state(), or derive the "
                 "batch from the step, and to repeat the data all the same, set checkpoint.accept_changed_job"
             )
-        if self._compares and self._starts_over(step, digest):
+        if self._compares and self._starts_over(step, _digest(sample)):
             self._started_over_at = step
             return
-        if digest and (step < _WATCHED_STEPS or digest == next(iter(self._digests.values()), None)):
-            self._digests.setdefault(step, digest)
+        self._samples.setdefault(step, sample)
+
+    def _digest_samples(self) -> None:
+        """After the first steps, only a return to the first batch is worth keeping."""
+        for step, sample in self._samples.items():
+            digest = _digest(sample)
+            if digest and (step < _WATCHED_STEPS or digest == next(iter(self._digests.values()), None)):
+                self._digests.setdefault(step, digest)
+        self._samples = {}
 
     def _starts_over(self, step: int, digest: list[int] | None) -> bool:
         """Returns whether this is the first batch, although the data would not have come back to it now."""
@@ -121,14 +131,19 @@ class FirstBatches:
         return period is None or ((step - first_step) % period != 0 and not self._comm.run.asynchronous)
 
 
-def _digest(inputs: Any) -> list[int] | None:
-    """Returns None if the inputs have no values that can be read now, as inside ``torch.vmap()``."""
+def _sample(inputs: Any) -> list[Tensor]:
+    """Copies some values of each tensor, without waiting for its device."""
     tensors = [leaf for leaf in tree_leaves(inputs) if type(leaf) is Tensor][:_MAX_TENSORS]
-    if not tensors or (
-        any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing()
-    ):
-        return None
+    if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
+        return []
+    dense = (tensor.detach() for tensor in tensors if tensor.layout == torch.strided and not tensor.is_nested)
+    # An odd stride rarely stays in one column, which might be padding.
+    return [tensor.reshape(-1)[:: (tensor.numel() // _SAMPLED_ELEMENTS) | 1].clone() for tensor in dense]
+
+
+def _digest(sample: list[Tensor]) -> list[int] | None:
+    """Returns None if there are no values that can be read, as from inside ``torch.vmap()``."""
     try:
-        return list(digest_batch([tensor.detach().cpu() for tensor in tensors]))
+        return list(digest_batch([tensor.cpu() for tensor in sample])) if sample else None
     except RuntimeError:
         return None

@@ -176,7 +176,8 @@ GraphSpec graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers) {
   for (PeerId rank = 0; rank < peers; ++rank) entries.push_back({rank, rank, 0.0});
   const auto ends = [](const EdgeSpec& entry) { return std::pair(entry.from, entry.to); };
   std::ranges::stable_sort(entries, {}, ends);
-  entries.erase(std::ranges::unique(entries, {}, ends).begin(), entries.end());
+  const auto have_same_ends = [&](const EdgeSpec& a, const EdgeSpec& b) { return ends(a) == ends(b); };
+  entries.erase(std::unique(entries.begin(), entries.end(), have_same_ends), entries.end());
 
   const auto has_mirror_image = [&](const EdgeSpec& entry) {
     const auto mirrored = std::ranges::lower_bound(entries, std::pair(entry.to, entry.from), {}, ends);

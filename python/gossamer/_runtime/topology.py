@@ -86,7 +86,9 @@ class Topology:
         self._label = ""
         if "file" in section:
             self._label = Path(section["file"]).stem
-            requests = {key: options[key] for key in ("weights", "allow_disconnected") if key in options}
+            requests: dict[str, Any] = {
+                key: options[key] for key in ("weights", "allow_disconnected") if key in options
+            }
             if "directed" in options:  # it says how to read the file
                 requests["directed"] = options.pop("directed")
             section = _resolve(NativeTopology(dump_section(section | requests)), section)

@@ -252,7 +252,8 @@ class TrainingState:
         self._restore_extra_states(kept, is_foreign=False)
         self.on_undo()
         if is_final:
-            self._kept, rest = None, self._kept
+            rest = self._kept
+            self._kept = None
             rest.restore_others()
 
     def registered_modules(self) -> list[nn.Module]:

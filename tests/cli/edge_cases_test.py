@@ -33,10 +33,12 @@ def test_single_peer_equals_sgd(algorithm):
     )
 
 
-@pytest.mark.parametrize("name", ["model.safetensors", "model-1.safetensors"])
-def test_resume_keeps_unrelated_model(name):
+@pytest.mark.parametrize(("name", "status"), [("model.safetensors", 2), ("model-1.safetensors", 0)])
+def test_resume_keeps_unrelated_model(name, status):
+    """A run of one peer writes only the first of these files."""
     Path(name).write_text("weights")
-    assert "no checkpoint to resume from" in run("--resume", "--out", ".", status=2)
+    output = run("--resume", "--out", ".", status=status)
+    assert (f"would replace ./{name}" in output) == (status == 2)
     assert Path(name).read_text() == "weights"
 
 

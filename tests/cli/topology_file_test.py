@@ -371,7 +371,7 @@ def test_simulate_prints_the_report(algorithm):
     [reported] = json.loads(gossamer("report", "config", "--json").stdout)
     del reported["summary"]["job"]  # only the run with --out collects the accounts
     for peer in printed["summary"]["peers"] + reported["summary"]["peers"]:
-        del peer["phases"]["finishing"]  # only the run with --out collects and writes its results
+        peer["phases"].pop("finishing", None)  # only a run on the engine with --out has that phase
     assert leaves(printed) == {
         key: pytest.approx(value, rel=1e-4) if isinstance(value, float) else value
         for key, value in leaves(reported).items()
@@ -407,7 +407,8 @@ def test_edge_weights_have_an_effect_or_a_warning():
     ],
 )
 def test_simulate_reports_unused_settings(flags, warning):
-    stderr = gossamer("simulate", "config.yaml", *flags.split()).stderr
+    lines = gossamer("simulate", "config.yaml", *flags.split()).stderr.splitlines()
+    stderr = "\n".join(line for line in lines if not line.startswith("gossamer: simulating "))
     assert warning in stderr and bool(stderr) == bool(warning)
 
 

@@ -147,7 +147,7 @@ TEST(OutputDirectory, RejectsPathBelowFile) {
 
 TEST(OutputDirectory, RejectsNonEmptyDirectory) {
   const Scratch scratch;
-  const std::string file = scratch.file("run.yaml", kQuadratic);
+  const std::string file = scratch.file("config.yaml", kQuadratic);
   const ProcessResult run = gossamer(run_args(file, scratch.directory()), scratch);
   EXPECT_EQ(run.code, 2) << run.err;
   EXPECT_NE(run.err.find("--force"), std::string::npos) << run.err;

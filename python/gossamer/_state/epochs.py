@@ -204,8 +204,9 @@ class Epochs:
         self._start(loop, loader, group or 1)
         is_lockstep = not (loop.asynchronous or self._elastic or self._shares.balanced)
         if is_lockstep and loop.step == 0 and total > 0 and not allow_uneven:
-            plan = [self._reader.whole_steps(), total] if has_exact_length(self._passes.loader) else []
-            check_even_shards(self._all_gather(plan))
+            # For a shared dataset, the comparison of the job names the setting that differs.
+            is_compared = has_exact_length(self._passes.loader) and not self._reader.is_shared
+            check_even_shards(self._all_gather([self._reader.whole_steps(), total] if is_compared else []))
         while True:
             self._open = self.ending = None
             loop.between_steps()

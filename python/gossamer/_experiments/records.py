@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import contextlib
+import gc
 import itertools
 import json
 from collections.abc import Iterable, Iterator
@@ -15,6 +17,19 @@ if TYPE_CHECKING:
     import pandas
 
 
+@contextlib.contextmanager
+def _without_garbage_collection() -> Iterator[None]:
+    """Records have no cycles, but so many new dicts would start several collections of the whole heap."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+
+
+@_without_garbage_collection()
 def read_records(files: Iterable[Path], reserved: Iterable[str]) -> pandas.DataFrame:
     """Returns one row per record. Logged scalars give way to the other columns, and to ``reserved`` names."""
     import pandas

@@ -1,13 +1,15 @@
 #!/usr/bin/env python3
-"""Measures the CPU time and the peak memory of three ways to train many small models with D-PSGD on a ring.
+"""Measures the CPU time and the peak memory of three ways to train many small models.
 
     task      gossamer.simulate() with a gossamer.Task
     function  gossamer.simulate() with a training function
-    stacked   vmap on stacked weights, and averages of neighbours, without network or metrics
+    stacked   the script in stacked.py
 
-All use one thread and batches of 16, and test each peer's final model. Each measurement has its own process.
-It covers the whole call, including the start of the peers, the report and loading the results.
+All use one PyTorch thread and batches of 16, and test each peer's final model. Each measurement has its own
+process. It covers the whole call, including the start of the peers, the report and loading the results.
 
+The case `cores` compares a task's wall time on two cores and on one.
+The case `memory` trains 10,000 peers in lockstep, and compares the engine's memory per peer for two sizes.
 The case `start` compares the cost per peer of two steps on 1,024 and on 128 peers.
 The case `overhead` compares a function with training the same models without communication.
 Exits with status 1 if a limit is exceeded.
@@ -16,28 +18,43 @@ Exits with status 1 if a limit is exceeded.
 import argparse
 import dataclasses
 import functools
+import math
 import multiprocessing
+import os
 import resource
 import sys
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from typing import Any, TypeVar
 
+import stacked
 import torch
+from stacked import BATCH_SIZE, LEARNING_RATE
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import gossamer
 
-BATCH_SIZE = 16
-LEARNING_RATE = 0.1
+Value = TypeVar("Value")
+
 TRAIN = torch.randn(32768, 196), torch.randint(10, (32768,))
 TEST = torch.randn(256, 196), torch.randint(10, (256,))
 SETTINGS = {"algorithm": "d-psgd", "topology": "ring"}
 SLOW_LINKS = {"nic_bandwidth": "10 Mbit/s", "latency": "20 ms"}
+CHOCO_SGD = {
+    "algorithm": "choco-sgd",
+    "compression": {"codec": "top-k", "ratio": stacked.TOP_K_RATIO},
+    "mixing": {"step_size": stacked.CONSENSUS_STEP},
+}
 
+MAX_WALL_TIME = 2 / 3  # on two cores, relative to one
 MAX_GROWTH = 2  # of the cost per peer, in the case `start`
+
+# The case `memory`.
+MAX_LOCKSTEP_MEMORY = 2e9  # bytes
+MAX_MEMORY_GROWTH = 1.25  # per peer
 
 # The case `overhead`.
 IMAGES_PER_BATCH = 32
@@ -59,24 +76,53 @@ def cnn() -> nn.Module:
     )
 
 
+class MlpMixer(nn.Module):
+    """An MLP-Mixer block on the 14 rows of an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed = nn.Linear(14, 32)
+        self.across_rows = nn.Sequential(nn.Linear(14, 16), nn.GELU(), nn.Linear(16, 14))
+        self.within_rows = nn.Sequential(nn.LayerNorm(32), nn.Linear(32, 64), nn.GELU(), nn.Linear(64, 32))
+        self.head = nn.Sequential(nn.LayerNorm(32), nn.Flatten(), nn.Linear(14 * 32, 10))
+
+    def forward(self, images: Tensor) -> Any:
+        rows = self.embed(images.unflatten(1, (14, 14)))
+        rows = rows + self.across_rows(rows.mT).mT
+        return self.head(rows + self.within_rows(rows))
+
+
 @dataclasses.dataclass(frozen=True)
 class Case:
-    """The task may need at most `limit` times the CPU time of the method `baseline`."""
+    """The task may need at most `limit` times the CPU time of the method `baseline`.
+
+    `settings` replace those of D-PSGD on a ring, and `mixer` gives the stacked script the same exchange.
+    """
 
     build: Callable[[], nn.Module]
     peers: int
     steps: int
     baseline: str
-    limit: float
-    network: dict[str, str] | None = None
+    limit: float = math.inf
+    settings: dict[str, Any] = dataclasses.field(default_factory=dict)
+    mixer: stacked.Mixer = stacked.ring
 
 
 CASES = {
-    "mlp-128": Case(mlp, 128, 100, "function", 1 / 4),
-    "mlp-128-slow": Case(mlp, 128, 100, "function", 1 / 3, SLOW_LINKS),
-    "mlp-1024": Case(mlp, 1024, 40, "function", 1 / 4),
-    "mlp-1024-slow": Case(mlp, 1024, 40, "function", 1 / 3, SLOW_LINKS),
+    "ring": Case(mlp, 1024, 30, "stacked", 1.0),
+    "pairs": Case(mlp, 256, 60, "stacked", 1.5, {"topology": "random-matching"}, stacked.random_pairs),
+    "complete": Case(mlp, 128, 20, "stacked", 3.0, {"topology": "complete"}, stacked.complete),
+    "choco-sgd": Case(mlp, 128, 100, "stacked", settings=CHOCO_SGD, mixer=stacked.ChocoOnRing()),
+    # A stacked script cannot be asynchronous, so it averages random pairs in every step.
+    "ad-psgd": Case(mlp, 128, 100, "stacked", settings={"algorithm": "ad-psgd"}, mixer=stacked.random_pairs),
     "cnn-16": Case(cnn, 16, 100, "stacked", 1.5),
+    "mixer-torus": Case(
+        MlpMixer, 100, 40, "stacked", settings={"topology": "torus"}, mixer=stacked.square_torus
+    ),
+    "mlp-128": Case(mlp, 128, 100, "function", 1 / 4),
+    "mlp-128-slow": Case(mlp, 128, 100, "function", 1 / 3, {"network": SLOW_LINKS}),
+    "mlp-1024": Case(mlp, 1024, 40, "function", 1 / 4),
+    "mlp-1024-slow": Case(mlp, 1024, 40, "function", 1 / 3, {"network": SLOW_LINKS}),
 }
 
 
@@ -84,7 +130,9 @@ def run_task(case: Case) -> None:
     task = gossamer.Task(case.build(), cross_entropy, TRAIN, TEST)
     trainer = {"steps": case.steps, "batch_size": BATCH_SIZE, "optimizer": {"learning_rate": LEARNING_RATE}}
     report = {"evaluate_every_epochs": 0}
-    gossamer.simulate(task, case.peers, network=case.network, trainer=trainer, report=report, **SETTINGS)
+    gossamer.simulate(
+        task, case.peers, trainer=trainer, report=report, progress=False, **SETTINGS | case.settings
+    )
 
 
 def run_function(case: Case) -> None:
@@ -101,24 +149,11 @@ def run_function(case: Case) -> None:
                 cross_entropy(model(TRAIN[0][batch]), TRAIN[1][batch]).backward()
                 optimizer.step()
 
-    gossamer.simulate(train, case.peers, network=case.network, **SETTINGS)
+    gossamer.simulate(train, case.peers, progress=False, **SETTINGS | case.settings)
 
 
 def run_stacked(case: Case) -> None:
-    model = case.build()
-    weights = {name: each.detach().expand(case.peers, *each.shape) for name, each in model.named_parameters()}
-
-    def loss(own: dict[str, Tensor], inputs: Tensor, labels: Tensor) -> Tensor:
-        return cross_entropy(torch.func.functional_call(model, own, inputs), labels)
-
-    for _ in range(case.steps):
-        batches = torch.randint(len(TRAIN[0]), (case.peers, BATCH_SIZE))
-        gradients = torch.vmap(torch.func.grad(loss))(weights, TRAIN[0][batches], TRAIN[1][batches])
-        for name, gradient in gradients.items():
-            moved = weights[name] - LEARNING_RATE * gradient
-            weights[name] = (moved + moved.roll(1, 0) + moved.roll(-1, 0)) / 3
-    for peer in range(case.peers):
-        loss({name: each[peer] for name, each in weights.items()}, *TEST)
+    stacked.train(case.build(), case.mixer, case.peers, case.steps, TRAIN, TEST)
 
 
 METHODS = {"task": run_task, "function": run_function, "stacked": run_stacked}
@@ -154,19 +189,24 @@ def measure_here(work: Callable[[], object]) -> tuple[float, int]:
     return cpu_seconds(work), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
 
 
+def in_new_process(work: Callable[[], Value]) -> Value:
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
+        return process.submit(work).result()
+
+
 def measure(work: Callable[[], object]) -> tuple[float, int]:
     """Returns the CPU seconds, and the peak resident bytes of the process, which include PyTorch's own."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as process:
-        return process.submit(measure_here, work).result()
+    return in_new_process(functools.partial(measure_here, work))
 
 
-def compare_methods(name: str) -> bool:
+def compare_methods(name: str, repeats: int) -> bool:
     """Prints the costs of a case, and returns whether they are within its limits."""
     case = CASES[name]
     seconds, memory = {}, {}
     print(f"{name}: {case.peers} peers, {case.steps} steps")
-    for method, run in METHODS.items():
-        seconds[method], memory[method] = measure(functools.partial(run, case))
+    for method in "task", case.baseline:
+        work = functools.partial(METHODS[method], case)
+        seconds[method], memory[method] = min(measure(work) for _ in range(repeats))
         per_step = 1e6 * seconds[method] / (case.peers * case.steps)
         print(
             f"  {method:8} {seconds[method]:6.1f} CPU-s, {per_step:5.0f} us per peer and step, "
@@ -175,6 +215,46 @@ def compare_methods(name: str) -> bool:
     ratio = seconds["task"] / seconds[case.baseline]
     print(f"  task / {case.baseline}: {ratio:.2f}, limit {case.limit:.2f}", flush=True)
     return ratio <= case.limit and (case.baseline != "function" or memory["task"] <= memory["function"])
+
+
+def wall_seconds(cores: list[int], case: Case) -> float:
+    os.sched_setaffinity(0, cores)
+    started = time.perf_counter()
+    run_task(case)
+    return time.perf_counter() - started
+
+
+def measure_cores(repeats: int) -> bool:
+    """Prints the wall times on one core and on two, and returns whether their ratio is within the limit."""
+    cores = sorted(os.sched_getaffinity(0))
+    case = dataclasses.replace(CASES["ring"], steps=100)
+    one, two = (
+        min(in_new_process(functools.partial(wall_seconds, cores[:count], case)) for _ in range(repeats))
+        for count in (1, 2)
+    )
+    print(f"cores: {case.peers} peers, {case.steps} steps")
+    print(f"  {one:.1f} s on one core, {two:.1f} s on two: {two / one:.2f}, limit {MAX_WALL_TIME:.2f}")
+    return two <= MAX_WALL_TIME * one
+
+
+def measure_memory() -> bool:
+    """Prints the peak memory of large runs, and returns whether it is within the limits."""
+
+    def peak(peers: int, **settings: Any) -> int:
+        case = dataclasses.replace(CASES["ring"], peers=peers, steps=3, settings=settings)
+        return measure(functools.partial(run_task, case))[1]
+
+    lockstep = peak(10_000)
+    print(f"memory: 10,000 peers in lockstep {lockstep / 1e9:.2f} GB, limit {MAX_LOCKSTEP_MEMORY / 1e9:.2f}")
+    on_engine = functools.partial(peak, network={"in_order": False})
+    fixed = on_engine(4)
+    few, many = ((on_engine(peers) - fixed) / peers for peers in (512, 4096))
+    print(
+        f"  the engine needs {few / 1e3:.0f} kB per peer for 512 peers, and {many / 1e3:.0f} kB for 4,096: "
+        f"{many / few:.2f}, limit {MAX_MEMORY_GROWTH:.2f}",
+        flush=True,
+    )
+    return lockstep <= MAX_LOCKSTEP_MEMORY and many <= MAX_MEMORY_GROWTH * few
 
 
 def measure_start() -> bool:
@@ -219,16 +299,22 @@ def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
 
 
 def main() -> int:
-    names = [*CASES, "start", "overhead"]
+    names = [*CASES, "cores", "memory", "start", "overhead"]
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--cases", nargs="+", choices=names, default=names)
-    chosen = parser.parse_args().cases
+    parser.add_argument("--repeats", type=int, default=1, help="report the fastest of so many measurements")
+    arguments = parser.parse_args()
+    chosen = arguments.cases
     torch.set_num_threads(1)
     for run in METHODS.values():  # imports everything before the measurements
         run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
-    passed = [compare_methods(name) for name in CASES if name in chosen]
+    passed = [compare_methods(name, arguments.repeats) for name in CASES if name in chosen]
+    if "cores" in chosen:
+        passed.append(measure_cores(arguments.repeats))
+    if "memory" in chosen:
+        passed.append(measure_memory())
     if "start" in chosen:
         passed.append(measure_start())
     if "overhead" in chosen:  # last, because it runs in this process

@@ -248,20 +248,8 @@ RunConfig published_run(const Algorithm& algorithm, const TopologySpec& graph) {
   return run;
 }
 
-// The graph is that of the file alone, so such a setting would have no effect.
-Result<> reject_topology_settings(const CheckFlags& flags) {
-  for (const auto& [key, value] : flags.run.sets)
-    if (key == "topology" || key.starts_with("topology."))
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("--set {}={} does not apply, because the graph is that of {}; put the setting in a "
-                      "topology file, as in {{file: GRAPH, weights: lazy}}, and check that",
-                      key, value, flags.file));
-  return {};
-}
-
 Result<> print_topology_check(const CheckFlags& flags) {
-  GOSSAMER_TRY(reject_topology_settings(flags));
+  GOSSAMER_TRY(flags.run.reject_graph_settings());
   GOSSAMER_TRY_ASSIGN(const TopologySpec spec, load_topology_argument(flags.file));
   GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(spec));
   GOSSAMER_TRY_ASSIGN(const TopologyReport report, check_topology(*topology, {.parameters = flags.parameters,

@@ -125,6 +125,7 @@ void print_candidates_as_table(const std::vector<Candidate>& found, std::size_t 
 Result<> run_design_command(const DesignFlags& flags) {
   GOSSAMER_TRY(check_extension(flags.out, {".yaml", ".yml"}));
   GOSSAMER_TRY(check_extension(flags.picture, {".svg"}));
+  GOSSAMER_TRY(flags.run.reject_graph_settings());
   GOSSAMER_TRY_ASSIGN(const sim::NetworkOptions network, load_network_to_design_for(flags));
   const std::size_t peers = flags.peers > 0 ? flags.peers : network.peers;
   if (peers < 2 || peers > kDesignPeersMax)
@@ -157,6 +158,17 @@ Argument PredictedRun::config_argument() {
 Argument PredictedRun::set_argument() {
   return {"--set", &sets, "Setting of the run to predict, e.g. --set algorithm=choco-sgd; may be repeated",
           "KEY=VALUE"};
+}
+
+Result<> PredictedRun::reject_graph_settings() const {
+  for (const auto& [key, value] : sets)
+    if (key == "topology" || key.starts_with("topology."))
+      return fail(
+          Errc::invalid_argument,
+          fmt::format("--set {}={} does not apply, because the command supplies the graph; put the "
+                      "setting in a topology file, as in {{file: GRAPH, weights: lazy}}, and check that",
+                      key, value));
+  return {};
 }
 
 Result<RunConfig> PredictedRun::load(std::size_t peers) const {

@@ -19,6 +19,8 @@ struct PredictedRun {
 
   Argument config_argument();
   Argument set_argument();
+  // The graph is that of the command's file or design, so a `--set topology...` would have no effect.
+  Result<> reject_graph_settings() const;
   // Errors: those of parse_run_config() and read_file().
   Result<RunConfig> load(std::size_t peers) const;
 };

@@ -277,6 +277,12 @@ def test_hint_quotes_the_name_of_a_peer(command):
 
 
 @pytest.mark.quick
+def test_design_rejects_settings_of_the_graph():
+    Path("network.yaml").write_text("peers: 4")
+    command = "topology design --network network.yaml --set topology.family=star".split()
+    assert "topology.family=star does not apply" in gossamer(*command, status=2).stderr
+
+
 def test_design_keeps_the_peers_of_the_network():
     Path("network.yaml").write_text(PLACED.replace("family: ring", "latency: 1 ms"))
     gossamer("topology", "design", "--network", "network.yaml", "-o", "designed.yaml")

@@ -19,6 +19,11 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
+from tests.network.namespaces import Network, missing
+from torch import nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+
+import gossamer
 from benchmarks.training import methods
 from benchmarks.training.timing import (
     EmulatedModel,
@@ -29,11 +34,6 @@ from benchmarks.training.timing import (
     share_cores,
 )
 from benchmarks.workloads import make_optimizer
-from tests.network.namespaces import Network, missing
-from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
-
-import gossamer
 
 # The arguments of join(), or None for DDP.
 METHODS: dict[str, dict[str, Any] | None] = {

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
-from benchmarks.workloads import WORKLOADS, Workload, lr_factor
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import gossamer
+from benchmarks.workloads import WORKLOADS, Workload, lr_factor
 
 from .cache import Cache
 from .methods import METHODS, Rank

@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 import torch
-from benchmarks.workloads import Workload, lr_factor
 from torch import Tensor, nn
 from torch.nn.utils import vector_to_parameters
 
 import gossamer
+from benchmarks.workloads import Workload, lr_factor
 
 from .cache import Cache
 from .methods import DILOCO_PERIOD, METHODS, Rank, TrafficOption

@@ -11,11 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from benchmarks.workloads import make_optimizer
 from tests.network.namespaces import Network, enter
 from torch import Tensor, nn
 
 import gossamer
+from benchmarks.workloads import make_optimizer
 
 from .methods import METHODS, Rank
 

@@ -97,7 +97,6 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.data.test_fraction", {"0.5"}},
     {"trainer.data.validation_fraction", {"0.3"}},
     {"trainer.data.scale", {"0.01"}},
-    {"trainer.data.header", {"true"}},
     {"trainer.partition.scheme", {"by-label", "iid"}},
     {"trainer.partition.alpha", {"50"}},
     {"trainer.partition.shards", {"1"}},
@@ -163,8 +162,8 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"topologies/file_test.cc",
      {"topology.file", "topology.name", "topology.edges", "topology.graph", "topology.schedule"}},
     {"trainer/data_test.cc",
-     {"trainer.data.format", "trainer.data.images", "trainer.data.labels", "trainer.data.file",
-      "trainer.data.test_file", "trainer.data.regression", "trainer.data.label_column",
+     {"trainer.data.header", "trainer.data.format", "trainer.data.images", "trainer.data.labels",
+      "trainer.data.file", "trainer.data.test_file", "trainer.data.regression", "trainer.data.label_column",
       "trainer.data.separator", "trainer.data.features"}},
 };
 

@@ -87,9 +87,13 @@ def stated_length(loader: Any) -> int:
         return 0
 
 
+def _is_stream(loader: Any) -> bool:
+    return isinstance(getattr(loader, "dataset", loader), IterableDataset)
+
+
 def has_exact_length(loader: Any) -> bool:
     """Returns whether a loader knows its number of batches. The length of a stream is only an estimate."""
-    if isinstance(getattr(loader, "dataset", loader), IterableDataset):
+    if _is_stream(loader):
         return False
     try:
         len(loader)
@@ -100,7 +104,7 @@ def has_exact_length(loader: Any) -> bool:
 
 def exact_length(loader: Any) -> int:
     """Returns the number of batches, or 0 if it is unknown."""
-    return len(loader) if has_exact_length(loader) else 0
+    return 0 if _is_stream(loader) else stated_length(loader)
 
 
 def data_shape(loader: Any) -> tuple[int | None, int | None]:

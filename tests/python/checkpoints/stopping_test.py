@@ -85,7 +85,7 @@ signal.set_wakeup_fd(wakeup)
 model = numpy.zeros(8, "float32")
 session = gossamer.Session(model)
 for step in session.steps(100):
-    print("training", flush=True)
+    os.write(1, b"training\\n")  # print() writes twice, and a line of the launcher may come between
     select.select([signals], [], [])
     session.exchange(model, 1.0)
     print("trained", flush=True)

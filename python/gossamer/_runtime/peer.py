@@ -136,6 +136,9 @@ class StateProvider(Protocol):
     ) -> tuple[bytes, list[tuple[str, str, list[int], Any, bool, TensorRole]]]:
         """Returns metadata and, for each tensor, (name, safetensors dtype, shape, bytes, is_model, role)."""
 
+    def saved_bytes(self) -> int:
+        """Returns a lower bound on the size of ``export_state(True)``, without side effects."""
+
     def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Any], dict[str, str]]:
         """Returns the contents of a model file.
 

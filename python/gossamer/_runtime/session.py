@@ -425,6 +425,9 @@ class _State:
         generators = random.getstate(), (kind, numpy.asarray(keys).tolist(), *rest)
         return json.dumps({"arrays": self._describe(), "generators": generators}).encode(), entries
 
+    def saved_bytes(self) -> int:
+        return self.model.nbytes + sum(array.nbytes for array in self._arrays.values())
+
     def model_file(self) -> tuple[list[tuple[str, str, list[int]]], Callable[[int], Any], dict[str, str]]:
         """Returns a file whose only tensor is the model."""
         return [("model", "F32", list(self.model.shape))], lambda _: _bytes_of(self.model), {}

@@ -91,6 +91,10 @@ class ModelReplica:
     def omitted_parameters(self) -> set[str]:
         """Returns the frozen parameters that files leave out: an unmodified base model, as with LoRA."""
         self._find_modified_frozen()
+        return self.omissible_parameters()
+
+    def omissible_parameters(self) -> set[str]:
+        """Like ``omitted_parameters()``, but does not look for recent modifications."""
         if self._comm.world_size == 1 and not any(is_instance(m, _PEFT_LAYER) for m in self._model.modules()):
             return set()  # only a comparison between processes reveals a random initialization
         omitted = self._flat.frozen.keys() - self.unique_frozen

@@ -40,6 +40,7 @@ from .optimizer_form import load_foreign
 from .optimizer_state import OptimizerStates, keep_only_groups, state_checksums
 from .rank_state import RankFile, is_loader
 from .replica import ModelReplica, assign
+from .size import state_bytes
 from .snapshot import KeptState
 from .unregistered import UnregisteredObjects
 
@@ -713,6 +714,13 @@ class TrainingState:
             if tensor.numel():
                 entries.append(self._entry(name, tensor, name in in_model, role))
         return to_json(saved), entries
+
+    def saved_bytes(self) -> int:
+        """Called by the worker. Returns a lower bound on the size of every rank's checkpoint."""
+        omitted = self._replica.omissible_parameters()
+        model = [tensor for name, tensor in self._model_tensors(True).items() if name not in omitted]
+        of_job = [value for name, value in self._objects.items() if name not in self._of_rank]
+        return state_bytes([*model, *self._optimizers.by_name().values(), *of_job])
 
     def _roles_of_moments(self) -> dict[int, TensorRole]:
         """Returns the roles of the optimizers' moving averages, by their addresses."""

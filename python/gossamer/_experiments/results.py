@@ -7,6 +7,7 @@ import functools
 import importlib.util
 import json
 import math
+import re
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -33,6 +34,9 @@ if TYPE_CHECKING:
 
 # Holds the labels that a run's config does not contain, such as the arguments of a simulated function.
 LABELS_FILE = "gossamer-labels.json"
+# In the output directory of sweeps: the list of the files that they have written, and a folder in trials/.
+SWEEP_FILES = ".sweep-files.json"
+TRIAL_NAME = re.compile("(unfinished-)?[0-9a-f]{32}")
 
 _TOPOLOGY_CHANGED = "topology_changed"  # logged in each step that has replaced the graph
 
@@ -150,7 +154,7 @@ def results(directory: StrPath) -> Results:
     """
     require_pandas("results()")
     root = Path(directory)
-    if (root / "trials").is_dir():
+    if is_sweep(root):
         finished = read_sweep(root).dropna(subset="directory").query("final")
         return Results.concat(
             read_run(root / row["directory"], row["directory"]).assign(**row.loc[:"seed"])
@@ -166,6 +170,12 @@ def results(directory: StrPath) -> Results:
     if not runs:
         raise FileNotFoundError(f"no peer-*.jsonl in or below {root}; pass the output directory of a run")
     return Results.concat(runs)
+
+
+def is_sweep(directory: Path) -> bool:
+    """Returns whether ``sweep()`` has written its table to a directory, whose other files may be a user's."""
+    has_trials = any(TRIAL_NAME.fullmatch(path.name) for path in directory.glob("trials/*"))
+    return (directory / "results.csv").exists() and (has_trials or (directory / SWEEP_FILES).exists())
 
 
 def read_sweep(directory: Path) -> pandas.DataFrame:

@@ -17,7 +17,7 @@ from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath
 from .._runtime.validate import check_names, to_plain
 from .columns import COLUMNS, PROGRESS
-from .results import Results, read_sweep, results
+from .results import Results, is_sweep, read_sweep, results
 
 Source: TypeAlias = pandas.DataFrame | Results | StrPath
 
@@ -219,7 +219,7 @@ def read_curves(source: Source) -> pandas.DataFrame:
         return source.curves
     if not isinstance(source, str | os.PathLike):
         return source
-    if Path(source, "trials").is_dir():
+    if is_sweep(Path(source)):
         return read_sweep(Path(source))
     return results(source).curves
 

@@ -2,12 +2,10 @@
 
 import json
 import os
-import re
 from pathlib import Path
 
 from ..._runtime.errors import ConfigError
-
-_WRITTEN = ".sweep-files.json"
+from ..results import SWEEP_FILES, TRIAL_NAME
 
 
 def claim_directory(out: Path, force: bool) -> Path:
@@ -16,8 +14,8 @@ def claim_directory(out: Path, force: bool) -> Path:
     try:
         others = set(os.listdir(out)) - {cache.name} if out.exists() else set()
         trials = os.listdir(cache) if cache.exists() else []
-        is_ours = any(re.fullmatch("(unfinished-)?[0-9a-f]{32}", name) for name in trials)
-        if (others - {_WRITTEN} or trials) and not (is_ours or _WRITTEN in others or force):
+        is_ours = any(map(TRIAL_NAME.fullmatch, trials))
+        if (others - {SWEEP_FILES} or trials) and not (is_ours or SWEEP_FILES in others or force):
             raise ConfigError(
                 f"{out} contains other files; choose another directory, or pass --force (force=True in "
                 "Python)"
@@ -34,7 +32,7 @@ class OutputFiles:
     def __init__(self, out: Path) -> None:
         self._out = out
         try:
-            self._names: list[str] = json.loads((out / _WRITTEN).read_bytes())
+            self._names: list[str] = json.loads((out / SWEEP_FILES).read_bytes())
         except (OSError, ValueError):  # claim_directory() reports a directory that is unusable
             self._names = []
 
@@ -54,7 +52,7 @@ class OutputFiles:
         path.parent.mkdir(exist_ok=True)
         if name not in self._names:
             self._names.append(name)
-            (self._out / _WRITTEN).write_text(json.dumps(self._names))
+            (self._out / SWEEP_FILES).write_text(json.dumps(self._names))
         return path
 
     def remove(self, pattern: str) -> None:
@@ -64,4 +62,4 @@ class OutputFiles:
             if name in self._names:
                 path.unlink()
                 self._names.remove(name)
-                (self._out / _WRITTEN).write_text(json.dumps(self._names))
+                (self._out / SWEEP_FILES).write_text(json.dumps(self._names))

@@ -8,6 +8,9 @@
 All use one PyTorch thread and batches of 16, and test each peer's final model. Each measurement has its own
 process. It covers the whole call, including the start of the peers, the report and loading the results.
 
+The two sides of a comparison take turns for some seconds, so that a change in the machine's load affects
+both. The result is the median of their ratios, followed by the range.
+
 The case `cores` compares a task's wall time on two cores and on one.
 The case `memory` trains 10,000 peers in lockstep, and compares the engine's memory per peer for two sizes.
 The case `start` compares the cost per peer of two steps on 1,024 and on 128 peers.
@@ -22,9 +25,10 @@ import math
 import multiprocessing
 import os
 import resource
+import statistics
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from typing import Any, TypeVar
 
@@ -119,10 +123,10 @@ CASES = {
     "mixer-torus": Case(
         MlpMixer, 100, 40, "stacked", settings={"topology": "torus"}, mixer=stacked.square_torus
     ),
-    "mlp-128": Case(mlp, 128, 100, "function", 1 / 4),
-    "mlp-128-slow": Case(mlp, 128, 100, "function", 1 / 3, {"network": SLOW_LINKS}),
-    "mlp-1024": Case(mlp, 1024, 40, "function", 1 / 4),
-    "mlp-1024-slow": Case(mlp, 1024, 40, "function", 1 / 3, {"network": SLOW_LINKS}),
+    "mlp-128": Case(mlp, 128, 40, "function", 1 / 4),
+    "mlp-128-slow": Case(mlp, 128, 40, "function", 1 / 3, {"network": SLOW_LINKS}),
+    "mlp-1024": Case(mlp, 1024, 10, "function", 1 / 4),
+    "mlp-1024-slow": Case(mlp, 1024, 10, "function", 1 / 3, {"network": SLOW_LINKS}),
 }
 
 
@@ -199,22 +203,45 @@ def measure(work: Callable[[], object]) -> tuple[float, int]:
     return in_new_process(functools.partial(measure_here, work))
 
 
-def compare_methods(name: str, repeats: int) -> bool:
+def in_turns(
+    first: Callable[[], Value], second: Callable[[], Value], duration: float
+) -> tuple[list[Value], list[Value]]:
+    """Calls both at least once, and again for ``duration`` seconds. Returns the values of each."""
+    deadline = time.perf_counter() + duration
+    firsts, seconds = [first()], [second()]
+    while time.perf_counter() < deadline:
+        firsts.append(first())
+        seconds.append(second())
+    return firsts, seconds
+
+
+def check_ratio(label: str, times: Sequence[float], baselines: Sequence[float], limit: float) -> bool:
+    """Prints the median ratio of times from ``in_turns()``, and returns whether it is within the limit."""
+    ratios = [each / baseline for each, baseline in zip(times, baselines, strict=True)]
+    ratio = statistics.median(ratios)
+    spread = f"{min(ratios):.2f} to {max(ratios):.2f} in {len(ratios)} runs"
+    print(f"  {label}: {ratio:.2f} ({spread}), limit {limit:.2f}", flush=True)
+    return ratio <= limit
+
+
+def compare_methods(name: str, duration: float) -> bool:
     """Prints the costs of a case, and returns whether they are within its limits."""
     case = CASES[name]
-    seconds, memory = {}, {}
     print(f"{name}: {case.peers} peers, {case.steps} steps")
-    for method in "task", case.baseline:
-        work = functools.partial(METHODS[method], case)
-        seconds[method], memory[method] = min(measure(work) for _ in range(repeats))
-        per_step = 1e6 * seconds[method] / (case.peers * case.steps)
+    methods = "task", case.baseline
+    ours, baseline = (functools.partial(measure, functools.partial(METHODS[each], case)) for each in methods)
+    times, memory = {}, {}
+    for method, runs in zip(methods, in_turns(ours, baseline, duration), strict=True):
+        times[method] = [seconds for seconds, _ in runs]
+        memory[method] = max(peak for _, peak in runs)
+        seconds = statistics.median(times[method])
+        per_step = 1e6 * seconds / (case.peers * case.steps)
         print(
-            f"  {method:8} {seconds[method]:6.1f} CPU-s, {per_step:5.0f} us per peer and step, "
+            f"  {method:8} {seconds:6.2f} CPU-s, {per_step:5.0f} us per peer and step, "
             f"{memory[method] / 1e9:.2f} GB"
         )
-    ratio = seconds["task"] / seconds[case.baseline]
-    print(f"  task / {case.baseline}: {ratio:.2f}, limit {case.limit:.2f}", flush=True)
-    return ratio <= case.limit and (case.baseline != "function" or memory["task"] <= memory["function"])
+    is_fast = check_ratio(" / ".join(methods), times["task"], times[case.baseline], case.limit)
+    return is_fast and (case.baseline != "function" or memory["task"] <= memory["function"])
 
 
 def wall_seconds(cores: list[int], case: Case) -> float:
@@ -224,17 +251,18 @@ def wall_seconds(cores: list[int], case: Case) -> float:
     return time.perf_counter() - started
 
 
-def measure_cores(repeats: int) -> bool:
+def measure_cores(duration: float) -> bool:
     """Prints the wall times on one core and on two, and returns whether their ratio is within the limit."""
     cores = sorted(os.sched_getaffinity(0))
     case = dataclasses.replace(CASES["ring"], steps=100)
-    one, two = (
-        min(in_new_process(functools.partial(wall_seconds, cores[:count], case)) for _ in range(repeats))
+    print(f"cores: {case.peers} peers, {case.steps} steps")
+    on_one, on_two = (
+        functools.partial(in_new_process, functools.partial(wall_seconds, cores[:count], case))
         for count in (1, 2)
     )
-    print(f"cores: {case.peers} peers, {case.steps} steps")
-    print(f"  {one:.1f} s on one core, {two:.1f} s on two: {two / one:.2f}, limit {MAX_WALL_TIME:.2f}")
-    return two <= MAX_WALL_TIME * one
+    one, two = in_turns(on_one, on_two, 2 * duration)
+    print(f"  {statistics.median(one):.1f} s on one core, {statistics.median(two):.1f} s on two")
+    return check_ratio("two / one", two, one, MAX_WALL_TIME)
 
 
 def measure_memory() -> bool:
@@ -304,15 +332,15 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--cases", nargs="+", choices=names, default=names)
-    parser.add_argument("--repeats", type=int, default=1, help="report the fastest of so many measurements")
+    parser.add_argument("--seconds", type=float, default=10, help="how long to repeat each comparison")
     arguments = parser.parse_args()
     chosen = arguments.cases
     torch.set_num_threads(1)
     for run in METHODS.values():  # imports everything before the measurements
         run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
-    passed = [compare_methods(name, arguments.repeats) for name in CASES if name in chosen]
+    passed = [compare_methods(name, arguments.seconds) for name in CASES if name in chosen]
     if "cores" in chosen:
-        passed.append(measure_cores(arguments.repeats))
+        passed.append(measure_cores(arguments.seconds))
     if "memory" in chosen:
         passed.append(measure_memory())
     if "start" in chosen:

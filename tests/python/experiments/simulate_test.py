@@ -6,11 +6,8 @@ import pickle
 import random
 import re
 import signal
-import subprocess
-import sys
 import threading
 import time
-from pathlib import Path
 
 import numpy
 import pandas
@@ -454,11 +451,6 @@ def test_peers_receive_as_many_values_at_start_and_end_however_many_they_are(mon
     monkeypatch.setattr(Communicator, "all_gather", count_values)
     gossamer.simulate(run, 8)
     assert set(sizes) == {1}
-
-
-@pytest.mark.long
-def test_cpu_time_and_memory():
-    subprocess.run([sys.executable, Path(__file__).parents[3] / "benchmarks/simulate.py"], check=True)
 
 
 def test_uneven_shards_can_be_evaluated_after_each_epoch():

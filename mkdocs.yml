@@ -3,70 +3,51 @@ site_description: Decentralized, gossip-based data-parallel training
 strict: true
 
 nav:
-  - Home: index.md
-  - Guides:
+  - Start:
+      - index.md
       - guides/installation.md
-      - guides/tutorial-pytorch.md
-      - guides/fine-tuning.md
-      - guides/migrating-from-ddp.md
-      - guides/frameworks.md
+      - concepts/benchmark.md
+  - The three uses:
       - guides/topology-file.md
       - guides/infiniband.md
-      - guides/sites.md
+      - guides/experiments.md
+  - Your script:
+      - guides/migrating-from-ddp.md
+      - reference/python.md
+      - guides/frameworks.md
       - guides/large-models.md
+      - guides/cpp.md
+  - Your job:
+      - reference/checkpoints.md
+      - reference/monitoring.md
+      - concepts/how-the-default-works.md
+  - Your machines:
+      - reference/clusters.md
+      - guides/sites.md
       - guides/unreliable-machines.md
       - guides/unequal-machines.md
-      - guides/experiments.md
-      - Topology notebook: examples/torch/topologies.md
-      - guides/extending.md
-      - guides/cpp.md
-      - guides/troubleshooting.md
-  - Concepts:
-      - concepts/when-to-use.md
-      - concepts/how-the-default-works.md
-      - concepts/differences-from-ddp.md
-      - concepts/update-rule.md
-      - concepts/slow-links.md
-      - concepts/fault-tolerance.md
-      - concepts/returning-peers.md
-      - concepts/stragglers.md
-      - concepts/memory.md
       - concepts/security.md
+  - Research:
+      - reference/topologies.md
       - concepts/algorithms.md
-      - concepts/compression.md
-      - concepts/benchmark.md
-      - concepts/survey.md
+      - reference/simulator.md
+      - guides/extending.md
   - Reference:
-      - reference/glossary.md
       - reference/api.md
       - C++ API: cpp-api/index.html
       - reference/commands.md
       - reference/configuration.md
       - reference/stability.md
-      - Training:
-          - reference/python.md
-          - reference/optimizers.md
-          - reference/integrations.md
-          - reference/sharding.md
-          - reference/checkpoints.md
-          - reference/monitoring.md
-      - Clusters:
-          - reference/clusters.md
-          - reference/gpu.md
-          - reference/transports.md
-      - Experiments:
-          - reference/topologies.md
-          - reference/simulator.md
-          - reference/sweep.md
-          - reference/tasks-and-data.md
+      - CHANGELOG.md
   - Development:
       - CONTRIBUTING.md
       - development/architecture.md
-      - development/testing.md
-      - development/control-plane.md
-      - development/kernels.md
-      - Wire protocol: gossip/PROTOCOL.md
-      - CHANGELOG.md
+
+# Other pages link to these files of the source tree.
+not_in_nav: |
+  /examples/
+  PROTOCOL.md
+  FORMAT.md
 
 theme:
   name: material

@@ -79,14 +79,13 @@ struct Preset {
   OuterOptions outer = {};
   std::uint64_t exact_steps = 0;
   bool adapts_to_peers = false;  // the hops and the overlap depend on the number of peers
-  // The most fragments that a run chooses by itself. docs/concepts/update-rule.md has the losses behind each
-  // limit.
+  // The most fragments that a run chooses by itself. AD-PSGD and CHOCO-SGD lose much more quality with 16
+  // than with 8.
   std::uint32_t max_planned_fragments = 1;
 };
 
 // The length of the exact start in tuned presets. Each of its steps sends as much as 15 to 30 gossip steps of
-// the default, so it is as short as the model quality allows. docs/concepts/benchmark.md has the
-// measurements.
+// the default, so it is as short as the model quality allows.
 inline constexpr std::uint64_t kTunedExactSteps = 25;
 
 // How an algorithm communicates in a particular run. Buffers are planned from this before any mixer exists.

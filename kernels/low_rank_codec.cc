@@ -4,7 +4,7 @@
 // PowerSGD warm-starts from the previous step's factors. A Compressor is stateless, so this codec starts from
 // a seeded random factor and refines it by one iteration instead. The payload then depends only on the
 // vector and the seed: one instance can serve any number of edges, checkpoints and joining peers need no
-// codec state, and the contraction bound holds regardless of earlier payloads (docs/concepts/compression.md).
+// codec state, and the contraction bound holds regardless of earlier payloads (docs/concepts/algorithms.md).
 #include <fmt/format.h>
 
 #include <algorithm>

@@ -1,4 +1,4 @@
-# The directories mirror the source tree. docs/development/testing.md explains the suites `quick`,
+# The directories mirror the source tree. CONTRIBUTING.md explains the suites `quick`,
 # `full` and `long`.
 
 # The GoogleTest suites that `tests/run` runs without arguments. Compiling takes most of its time, so these

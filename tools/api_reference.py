@@ -16,7 +16,7 @@ ROOT = Path(__file__).resolve().parents[1]
 INTRODUCTION = """# Python API
 
 `tools/api_reference.py` generates this page from the docstrings in `python/gossamer`. For an introduction,
-see [Training with PyTorch](python.md). [Configuration](configuration.md) lists the keys of `**settings`."""
+see [Write the training loop](python.md). [Configuration](configuration.md) lists the keys of `**settings`."""
 SECTIONS = {
     "PyTorch": [
         "join",

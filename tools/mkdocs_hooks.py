@@ -18,6 +18,8 @@ PUBLISHED = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "gossip/PROTOCOL.md",
+    "kernels/FORMAT.md",
+    "runtime/control/PROTOCOL.md",
     "include/gossamer/*.h",
     "examples/*/*.cc",
     "examples/*/*.ipynb",

@@ -1,6 +1,6 @@
 // The built-in tasks.
 //
-// docs/reference/tasks-and-data.md describes every option and the data that each task needs.
+// docs/reference/configuration.md describes every option and the data that each task needs.
 #pragma once
 
 #include <cstddef>

@@ -17,7 +17,7 @@
 // be reading, so the sender replaces that buffer's memory instead of overwriting it.
 //
 // If ChannelsSetup::memory is MemoryKind::cuda, mailboxes and send buffers are allocated on the fabric's
-// device, and zero-copy is not used (see docs/reference/transports.md). The caller synchronizes the device:
+// device, and zero-copy is not used (see docs/reference/clusters.md). The caller synchronizes the device:
 // writes to a buffer must finish before send(), and reads of an arrival must happen between poll() and
 // release(). Peers that use host memory interoperate with peers that use device memory.
 //

@@ -1,4 +1,4 @@
-# Compares every method in the survey, with the same optimizer search space. See docs/concepts/survey.md.
+# Compares every method in the survey, with the same optimizer search space. See docs/concepts/algorithms.md.
 base: task.yaml          # --base fashion.yaml: Fashion-MNIST
 budget: {steps: 240}
 points: 4

@@ -1,5 +1,5 @@
 # Reproduces the ranking on non-IID data from Vogels et al. (RelaySGD, NeurIPS 2021).
-# See docs/concepts/survey.md.
+# See docs/concepts/algorithms.md.
 base: task.yaml
 budget: {steps: 400}
 points: 4

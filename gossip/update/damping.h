@@ -1,4 +1,4 @@
-// Keeps gossip stable at the step sizes of DDP. docs/concepts/update-rule.md explains the whole rule.
+// Keeps gossip stable at the step sizes of DDP (docs/concepts/how-the-default-works.md).
 //
 // A peer computes its gradient before the exchange in flight is applied. In a direction of curvature h, its
 // distance d from the mean then follows d[t+1] = -lr h d[t], which grows from lr h = 1 on. With a momentum of

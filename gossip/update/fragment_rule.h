@@ -1,6 +1,6 @@
 // Divides a script's momentum between its optimizer and the outer momentum (gossip/fragment_momentum.h), when
 // each step exchanges one fragment of the model. A steady gradient moves the model as far as before, so the
-// script's learning rate still applies. See docs/concepts/update-rule.md.
+// script's learning rate still applies. See docs/concepts/how-the-default-works.md.
 #pragma once
 
 #include <cstdint>

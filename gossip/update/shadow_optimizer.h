@@ -1,6 +1,6 @@
-// Computes the learning-rate multiplier of each tensor (docs/concepts/update-rule.md). For a small sample of
-// the weights, this "shadow" simulates the optimizer that DistributedDataParallel (DDP) would run on the mean
-// gradient of all peers.
+// Computes the learning-rate multiplier of each tensor (docs/concepts/how-the-default-works.md). For a small
+// sample of the weights, this "shadow" simulates the optimizer that DistributedDataParallel (DDP) would run
+// on the mean gradient of all peers.
 //
 // An optimizer such as Adam divides by the size of its gradients. A local gradient has more noise than the
 // mean over n peers, so the averaged model moves less than it would with averaged gradients.

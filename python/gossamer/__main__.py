@@ -48,7 +48,7 @@ def _sweep(arguments: list[str]) -> None:
         allow_abbrev=False,
     )
     add = parser.add_argument
-    add("file", type=_text, metavar="SWEEP_FILE", help="YAML sweep definition (see docs/reference/sweep.md)")
+    add("file", type=_text, metavar="SWEEP_FILE", help="YAML sweep file (see docs/guides/experiments.md)")
     add("--base", type=_text, metavar="FILE", help="Config file that overrides the sweep's `base`")
     add("--out", type=_text, metavar="DIR", help="Output directory; default out/<name>. Rerun to resume")
     add("--jobs", type=_count, metavar="N", help="Number of parallel runs; default one per core")

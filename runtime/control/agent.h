@@ -1,5 +1,5 @@
 // The event-driven implementation of Control. It owns the protocol components and routes events between
-// them; docs/development/control-plane.md has an overview.
+// them; runtime/control/PROTOCOL.md has an overview.
 //
 // The agent and its components run on the control thread. Only the constructor, listen() and address() are
 // called earlier, before that thread starts.

@@ -1,5 +1,5 @@
 // The control plane lets the processes of a training job find each other, exchange messages and detect
-// failures. Models travel over a separate data transport. See also docs/development/control-plane.md.
+// failures. Models travel over a separate data transport. See also runtime/control/PROTOCOL.md.
 //
 // Terms:
 // - A "run" is one distributed job, and a "peer" is one of its N processes, identified by a "rank" in [0, N).

@@ -1,5 +1,5 @@
 // The processes of one node, which act as one peer. C++ front ends use this class where PyTorch scripts use
-// a process group; see docs/reference/gpu.md.
+// a process group; see docs/reference/clusters.md.
 //
 // Every process holds the whole model and exchanges one slice of it, in an ExchangeSession with the processes
 // that have the same local rank on the other nodes. The node averages its gradients before the optimizer, and

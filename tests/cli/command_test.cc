@@ -257,7 +257,7 @@ TEST(Docs, ListExitCodesAndVariables) {
 TEST(Docs, KeyReferenceIsCurrent) {
   for (const auto& [group, file] : {std::pair(KeyGroup::general, "reference/configuration.md"),
                                     {KeyGroup::algorithms, "concepts/algorithms.md"},
-                                    {KeyGroup::trainer, "reference/tasks-and-data.md"}})
+                                    {KeyGroup::trainer, "reference/configuration.md"}})
     EXPECT_NE(page(file).find(options_as_markdown(group)), std::string::npos)
         << file << ": the key reference is out of date; replace it with the output of `gossamer keys`";
 }

@@ -21,12 +21,12 @@ RUN = {
     "Trainer job": ("docs/guides/frameworks.md", "train.sbatch python with_trainer.py"),
     "with_trainer.py": ("docs/guides/frameworks.md", "# with_trainer.py"),
     "with_accelerate.py": ("docs/guides/frameworks.md", "# with_accelerate.py"),
-    "recipe job": ("docs/guides/fine-tuning.md", "train.sbatch python examples/recipes/fine_tune.py"),
-    "recipe on one machine": ("docs/guides/fine-tuning.md", "--peers 1 --nproc-per-node 4"),
+    "recipe job": ("docs/guides/frameworks.md", "train.sbatch python examples/recipes/fine_tune.py"),
+    "recipe on one machine": ("docs/guides/frameworks.md", "--peers 1 --nproc-per-node 4"),
     "large.py": ("docs/guides/large-models.md", "# large.py"),
     "Trainer with FSDP2": ("docs/guides/large-models.md", "fsdp=True"),
-    "nodes.py": ("docs/reference/gpu.md", "# nodes.py"),
-    "cluster check": ("docs/development/testing.md", "tests/gpu/cluster"),
+    "nodes.py": ("docs/reference/clusters.md", "# nodes.py"),
+    "cluster check": ("docs/guides/infiniband.md", "tests/gpu/cluster"),
 }
 # What they do not run: the page, a part of the text, and the reason.
 NOT_RUN = [
@@ -44,8 +44,8 @@ NOT_RUN = [
     ("docs/reference/clusters.md", "gpus-designed.yaml", "likewise"),
     ("docs/reference/clusters.md", "--no-python gossamer peer", "its config trains on CPUs"),
     ("docs/reference/commands.md", "sh -c 'echo", "only prints variables"),
-    ("docs/reference/integrations.md", "--nproc-per-node 1", "needs the reader's script"),
-    ("docs/reference/sharding.md", "init_device_mesh('cuda'", "a fragment that needs eight GPUs per node"),
+    ("docs/guides/frameworks.md", "--nproc-per-node 1", "needs the reader's script"),
+    ("docs/guides/large-models.md", "init_device_mesh('cuda'", "a fragment that needs eight GPUs per node"),
 ]
 USES_GPUS = re.compile(r"gpu|cuda|nccl|local_device|--gres|--nv\b|nproc.per.node|slurm/\w+\.sbatch", re.I)
 

@@ -39,7 +39,7 @@ assert session.world_size in (4, 8) and abs(model[0] - (session.world_size - 1) 
 WITHOUT_RDMA = {"GOSSAMER_TRANSPORT_UCX_TLS": "tcp,sm,self"}
 PAGE_NAMES = ["guides/topology-file.md", "guides/infiniband.md", "reference/clusters.md"]
 PAGE = "\n".join((ROOT / "docs" / name).read_text() for name in PAGE_NAMES)
-GPU_PAGE = (ROOT / "docs" / "reference/gpu.md").read_text()
+GPU_PAGE = (ROOT / "docs" / "reference/clusters.md").read_text()
 
 
 @functools.cache

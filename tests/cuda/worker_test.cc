@@ -322,7 +322,7 @@ TEST(OverlappedStep, RoundDoesNotWaitForLocalSteps) {
   });
 }
 
-// Checks the table in docs/reference/gpu.md. The model has 128 chunks, like one of 125M parameters.
+// The model has 128 chunks, like one of 125M parameters.
 TEST(StreamedStep, SynchronizesAndLaunchesAsDocumented) {
   constexpr std::uint64_t kChunks = 128;
   struct Case {

@@ -16,14 +16,6 @@ API_REFERENCE = ROOT / "docs/reference/api.md"
 NOT_COPIED = shutil.ignore_patterns(".*", "__pycache__", "build*", "corpus", "out", "*_test.*", "*.cc", "*.h")
 # The files that a page's commands write, and their copies in docs/pictures.
 PICTURES = {"topologies": {"design.svg": "two-racks.svg", "one-peer-hypercube.svg": "one-peer-hypercube.svg"}}
-# The commands that print the tables of a page.
-TABLES = {
-    "when-to-use": [
-        "python benchmarks/projections.py --nodes 8",
-        "python benchmarks/projections.py --unequal --nodes 8",
-        "python benchmarks/projections.py --fsdp --nodes 8",
-    ]
-}
 # The launchers whose store listens on all addresses.
 OPENS_STORE = re.compile(r"\b(torchrun|accelerate launch|torch\.distributed\.(run|launch))\s")
 # Each peer of these pages spends seconds on importing PyTorch, so they run only in the suite `long`.
@@ -31,14 +23,11 @@ LONG_PAGES = {
     "experiments",
     "extending",
     "frameworks",
+    "index",
     "large-models",
-    "optimizers",
     "python",
-    "sweep",
-    "tutorial-pytorch",
     "unequal-machines",
     "unreliable-machines",
-    "when-to-use",
 }
 
 
@@ -61,12 +50,9 @@ def test_page(page, gossamer_cli, console_script, tmp_path, monkeypatch):
     (checkout / "build/release").mkdir(parents=True)
     (checkout / "build/release/cli").symlink_to(gossamer_cli.parent)
     monkeypatch.setenv("PATH", str(console_script.parent), prepend=os.pathsep)
-    outputs = run_page(page.read_text(), checkout)
+    run_page(page.read_text(), checkout)
     for drawn, stored in PICTURES.get(page.stem, {}).items():
         assert (checkout / drawn).read_text() == (ROOT / "docs/pictures" / stored).read_text(), stored
-    for command in TABLES.get(page.stem, []):
-        rows = [line for line in outputs[command].splitlines() if not line or line.startswith("|")]
-        assert any(rows) and "\n".join(rows) in page.read_text(), outputs[command]
 
 
 def test_api_reference_is_current():
@@ -80,7 +66,7 @@ def test_troubleshooting_quotes_real_messages():
     files = [path for name in directories for path in (ROOT / name).rglob("*")]
     source = "\n".join(path.read_text() for path in files if path.suffix in (".cc", ".h", ".py"))
     source = re.sub(r'"\n\s*f?"', "", source)  # joins the literals of a message that spans several lines
-    quotes = re.findall(r"^> (.+)", (ROOT / "docs/guides/troubleshooting.md").read_text(), re.M)
+    quotes = re.findall(r"^> (.+)", (ROOT / "docs/reference/monitoring.md").read_text(), re.M)
     assert quotes
     patterns = {quote: ".*".join(map(re.escape, quote.strip("… ").split("…"))) for quote in quotes}
     assert [quote for quote, pattern in patterns.items() if not re.search(pattern, source)] == []

@@ -51,12 +51,10 @@ def skip_reasons(text: str) -> list[str]:
     return [block[1] for block in BLOCK.finditer(text) if block[1]]
 
 
-def run_page(text: str, directory: Path) -> dict[str, str]:
-    """Returns the output of each ```sh block, by its commands."""
+def run_page(text: str, directory: Path) -> None:
     if command := INDENTED_COMMAND.search(text):
         raise PageError(f"commands outside a ```sh block are not tested: {command[0].strip()}")
     unused_files: list[str] = []
-    outputs: dict[str, str] = {}
     output = ""
     for block in BLOCK.finditer(text):
         skip_reason, language, body = block.groups()
@@ -69,7 +67,7 @@ def run_page(text: str, directory: Path) -> dict[str, str]:
                 (directory / name[1]).write_text(body)
             elif language == "sh":
                 unused_files = [file for file in unused_files if file not in body]
-                output = outputs[body.strip()] = run_shell(body, directory)
+                output = run_shell(body, directory)
             elif language == "python":
                 imported = [f"{module}.py" for module in re.findall(r"^(?:from|import) (\w+)", body, re.M)]
                 unused_files = [file for file in unused_files if file not in imported]
@@ -83,4 +81,3 @@ def run_page(text: str, directory: Path) -> dict[str, str]:
             raise PageError(f"line {line}: {error}") from None
     if unused_files:
         raise PageError(f"no later command uses {unused_files[0]}")
-    return outputs

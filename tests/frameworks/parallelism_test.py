@@ -1,4 +1,4 @@
-"""The kinds of parallelism that Trainer and Accelerate reject, according to docs/reference/sharding.md."""
+"""The kinds of parallelism that Trainer and Accelerate reject, according to docs/guides/large-models.md."""
 
 import os
 from types import SimpleNamespace

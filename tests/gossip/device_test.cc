@@ -194,7 +194,7 @@ TEST_P(GossipOnDevice, MatchesHostOnGpu) {
   compare(GetParam(), options);
 }
 
-// Checks the table in docs/reference/gpu.md: device memory in model sizes, including the model.
+// Checks the device memory in model sizes, including the model.
 TEST(GossipOnDevice, MemoryMatchesDocumentation) {
   const std::map<std::string, double> documented = {{"d_psgd", 1.2},
                                                     {"choco_qsgd_one_peer", 5.2},

@@ -39,7 +39,7 @@ TEST(MakeCompressor, RejectsInvalidOptions) {
   EXPECT_NE(rejection({.codec = static_cast<CodecId>(99)}).find("99"), std::string::npos);
 }
 
-// Golden payload hashes, computed by an independent implementation of docs/concepts/compression.md. A
+// Golden payload hashes, computed by an independent implementation of kernels/FORMAT.md. A
 // mismatch means that the wire format has changed and kCodecVersion must be incremented.
 TEST(WireFormat, MatchesVersionOne) {
   std::vector<float> x(300);

@@ -88,7 +88,7 @@ class UnbiasedCodecs : public Codecs {
 class SeededTensorCodecs : public Codecs {};
 class ContractiveCodecs : public Codecs {};
 
-// An independent implementation of the size formulas in docs/concepts/compression.md.
+// An independent implementation of the size formulas in kernels/FORMAT.md.
 struct Sizes {
   std::size_t head = 0, scales = 0, codes = 0;  // bytes of the header, bytes per scale, bits per code
   bool one_scale = false;

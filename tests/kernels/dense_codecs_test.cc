@@ -484,7 +484,7 @@ TEST(Qsgd, PreservesSingleElement) {
     }
 }
 
-// The worst-case vector attains the variance bound omega (docs/concepts/compression.md).
+// The worst-case vector attains the variance bound omega (kernels/FORMAT.md).
 TEST(Qsgd, VarianceIsAtMostOmega) {
   for (const std::uint32_t levels : {1u, 7u, 127u}) {
     const auto codec = compressor({.codec = CodecId::qsgd, .levels = levels, .unbiased = true});

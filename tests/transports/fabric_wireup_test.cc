@@ -108,7 +108,7 @@ TEST_P(FabricWireUpChaos, SurvivesKillsDuringConnect) { repeat(GetParam().kind =
 
 // libfabric's shm is tested only with mapped memory, so that its own queues are not used. If a process is
 // killed while it holds the lock of its queue, the next sender hangs inside libfabric (1.17;
-// docs/reference/transports.md).
+// docs/reference/clusters.md).
 const auto kTransports = ::testing::Values(TransportCase{"builtin_tcp", "tcp", "", "", false},
                                            TransportCase{"tcp", "ucx", "tcp,self", "lo"},
                                            TransportCase{"shared_memory", "ucx", "posix,sysv,self", ""},

@@ -15,7 +15,9 @@ from pathlib import Path
 OUT = "/run/vm"
 TRACING = "/sys/kernel/tracing"
 ADDRESS = "10.66.0.1"
-# Settings that Soft-RoCE needs; docs/reference/transports.md explains them.
+# Settings that Soft-RoCE needs. Without them, UCX drops all ud packets, which rc needs to connect; rdma_rxe
+# takes the default of 7 retries as infinite, and never reports a dead peer; and libfabric requests longer
+# queues than the device supports.
 os.environ.update({"UCX_UD_VERBS_ETH_DGID_CHECK": "n", "UCX_RC_RETRY_COUNT": "6", "FI_UNIVERSE_SIZE": "16"})
 PEERS = 4
 WARM_UP_STEPS = 20

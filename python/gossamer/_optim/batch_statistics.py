@@ -1,7 +1,7 @@
 """Statistics of the combined batch of all peers.
 
 The C++ ``UpdateRule`` makes the estimates and decides how to clip. This module measures the local values and
-applies the result on the device. See runtime/worker/update/combined_batch.h and docs/reference/optimizers.md.
+applies the result on the device. See runtime/worker/update/combined_batch.h.
 """
 
 import inspect

@@ -1,6 +1,6 @@
 """The interface of the estimators that make a peer's update resemble DDP's.
 
-See docs/reference/optimizers.md.
+See docs/guides/migrating-from-ddp.md.
 """
 
 import dataclasses

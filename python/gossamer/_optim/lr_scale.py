@@ -1,7 +1,7 @@
 """Learning-rate scaling for optimizers that normalize their updates.
 
 The C++ ``UpdateRule`` determines the multipliers. This module samples the updates for it, and applies its
-settings to the optimizers. See docs/concepts/update-rule.md.
+settings to the optimizers. See docs/concepts/how-the-default-works.md.
 """
 
 import dataclasses

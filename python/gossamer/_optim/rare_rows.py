@@ -1,4 +1,4 @@
-"""Parameters and embedding rows that few batches use. See docs/reference/optimizers.md."""
+"""Parameters and embedding rows that few batches use. See docs/guides/migrating-from-ddp.md."""
 
 import dataclasses
 import functools

@@ -1,6 +1,11 @@
 """The phases of a training step. This module imports neither torch nor the runtime, and does no I/O.
 
-docs/development/architecture.md has a picture of the transitions.
+The picture shows the main path. Gradients are never reduced twice, or applied before they are reduced.
+
+           gradients                   reduce               update                end
+  idle ───────────────▶ accumulating ──────────▶ reduced ───────────▶ updating ─────────▶ counted
+    ▲                     │   ▲                     │                    │                   │
+    └────── discard ──────┘   └─────────────────────┴──── gradients ─────┴───────────────────┘
 """
 
 import enum

@@ -3,7 +3,7 @@
 // The default topology, and the all-reduce of large runs, choose partners by rank. With one peer per process,
 // most of their traffic would therefore leave the host. Before joining, a script can use these functions to
 // learn which processes share a host, and group those into "nodes". See "Nodes as peers" in
-// docs/reference/gpu.md.
+// docs/reference/clusters.md.
 //
 // The messages belong to the caller, and are passed on unchanged. The functions block until all processes
 // have called them.

@@ -6,7 +6,7 @@
 // those of some other peers. This "exchange" may still be running during the next step. Each process of a
 // node exchanges one part of the model, its "slice".
 //
-// The rule has six parts (see docs/concepts/update-rule.md for the reasons):
+// The rule has six parts (see docs/concepts/how-the-default-works.md for the reasons):
 //
 //   Clipping        limits the gradient by the estimated norm of the peers' mean gradient.
 //   Multipliers     scale the updates of an "adaptive" optimizer: one that divides by the size of its

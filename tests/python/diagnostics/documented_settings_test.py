@@ -187,7 +187,7 @@ def test_defaults_of_the_network_file():
 
 @pytest.mark.long_except("method: {SlowMo: examples/survey/slowmo.yaml}")
 @pytest.mark.parametrize(
-    "axis", [code(cell)[0] for _, cell in table("reference/sweep.md", "Form", "Example") if ": " in cell]
+    "axis", [code(cell)[0] for _, cell in table("guides/experiments.md", "Form", "Example") if ": " in cell]
 )
 def test_axes_of_a_sweep(axis, console_script, tmp_path):
     (tmp_path / "examples").symlink_to(ROOT / "examples")

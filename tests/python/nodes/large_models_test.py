@@ -1,4 +1,4 @@
-"""The table of docs/reference/sharding.md: kinds of parallelism within nodes, in both launch layouts."""
+"""The table of docs/guides/large-models.md: kinds of parallelism within nodes, in both launch layouts."""
 
 import contextlib
 import math

@@ -1,8 +1,5 @@
 """The phases of a training step, without any tensors or peers."""
 
-import re
-from pathlib import Path
-
 import pytest
 
 from gossamer._optim.turns import OptimizerTurns
@@ -31,18 +28,22 @@ PATHS = {
 }
 
 
-def documented_transitions():
-    """Reads the table in the architecture overview. A dash marks an event that must not happen."""
-    text = (Path(__file__).parents[3] / "docs/development/architecture.md").read_text()
-    header, _, *rows = (
-        re.search(r"^\| Phase \|.*?\n\n", text, re.MULTILINE | re.DOTALL)[0].strip().splitlines()
-    )
-    events = [cell.strip().upper() for cell in header.split("|")[2:-1]]
-    table = {}
-    for row in rows:
-        phase, *cells = (cell.strip().upper() for cell in row.split("|")[1:-1])
-        table |= {(phase, event): cell for event, cell in zip(events, cells, strict=True)}
-    return table
+# The phase after each event. A dash marks an event that must not happen.
+TRANSITIONS = """\
+PHASE         GRADIENTS     DEFER     REDUCE   CLIP      CALL          UPDATE    DISCARD  END
+IDLE          ACCUMULATING  DEFERRED  REDUCED  -         IDLE          -         IDLE     COUNTED
+ACCUMULATING  ACCUMULATING  DEFERRED  REDUCED  -         ACCUMULATING  -         IDLE     COUNTED
+DEFERRED      ACCUMULATING  DEFERRED  REDUCED  -         DEFERRED      -         IDLE     COUNTED
+REDUCED       ACCUMULATING  DEFERRED  -        CLIPPED   REDUCED       UPDATING  IDLE     COUNTED
+CLIPPED       ACCUMULATING  DEFERRED  -        CLIPPED   REDUCED       UPDATING  IDLE     COUNTED
+UPDATING      ACCUMULATING  DEFERRED  -        UPDATING  UPDATING      UPDATING  IDLE     COUNTED
+COUNTED       ACCUMULATING  DEFERRED  REDUCED  -         COUNTED       -         COUNTED  COUNTED
+"""
+
+
+def transitions():
+    (_, *events), *rows = (line.split() for line in TRANSITIONS.splitlines())
+    return {(phase, event): cell for phase, *cells in rows for event, cell in zip(events, cells, strict=True)}
 
 
 def state_after(events, *optimizers, accumulation_steps=1):
@@ -56,8 +57,8 @@ def state_after(events, *optimizers, accumulation_steps=1):
 
 @pytest.mark.parametrize("phase", Phase)
 @pytest.mark.parametrize("event", METHODS)
-def test_every_transition_is_the_documented_one(phase, event):
-    state, expected = state_after(PATHS[phase.name]), documented_transitions()[phase.name, event]
+def test_every_transition(phase, event):
+    state, expected = state_after(PATHS[phase.name]), transitions()[phase.name, event]
     assert state.phase is phase
     assert state.is_reduced == (phase.name in ("REDUCED", "CLIPPED", "UPDATING"))
     if expected == "-":

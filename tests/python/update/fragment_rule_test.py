@@ -21,7 +21,7 @@ def simulate(function, fragments, peers=2, **settings):
 
 
 def expected_weights(gradients, fragments, lr, is_adam, slices=1):
-    """The equations of docs/concepts/update-rule.md for equal gradients, where mixing does nothing."""
+    """The documented equations for equal gradients, where mixing does nothing."""
     x, anchor, first, second, pending = numpy.zeros((5, SIZE))
     initial_count = 2 if fragments >= 8 else 1
     for step, gradient in enumerate(gradients.double().numpy()):

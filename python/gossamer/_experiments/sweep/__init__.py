@@ -1,4 +1,4 @@
-"""Sweeps: grids of runs with caching and tuning. docs/reference/sweep.md describes them.
+"""Sweeps: grids of runs with caching and tuning. docs/guides/experiments.md describes them.
 
 ``grid`` expands the axes into cells, and ``code_axis`` finds what each of them trains. A class in
 ``workloads`` turns a cell into a trial, which ``runner`` finds in its cache under a key from ``fingerprint``.

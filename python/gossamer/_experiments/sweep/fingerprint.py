@@ -1,4 +1,4 @@
-"""Hashes what determines the result of a run. "Caching" in docs/reference/sweep.md lists the rules."""
+"""Hashes what determines the result of a run. "Caching" in docs/guides/experiments.md lists the rules."""
 
 from __future__ import annotations
 

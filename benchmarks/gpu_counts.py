@@ -1,14 +1,13 @@
 """Counts what a step asks of a GPU beyond training alone: traffic, instructions, launches and collectives.
 
-It also counts the barriers of a node, which are its collectives in host memory.
-
-Run it on the fake GPUs: ``tests/cuda/pytorch/run python -m benchmarks.gpu_counts``. It prints the content of
-gpu_counts.json, from which projections.py takes its costs. The loop clips its gradients and uses fused AdamW.
+It also runs gpu_host_time.py. ``projections.py --measure`` starts it on the fake GPUs, and stores what it
+prints in gpu_counts.json. The loop clips its gradients and uses fused AdamW.
 """
 
 import argparse
 import collections
 import contextlib
+import itertools
 import json
 import os
 import sys
@@ -25,6 +24,7 @@ from torch import nn
 from torch.distributed.fsdp import fully_shard
 
 import gossamer
+from benchmarks import gpu_host_time
 
 # The arguments of join(), or None for DDP.
 METHODS: dict[str, dict[str, Any] | None] = {
@@ -32,6 +32,11 @@ METHODS: dict[str, dict[str, Any] | None] = {
     "Default": {"exact_steps": 0},
     "Exact start": {"exact_steps": 1_000_000},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
+}
+SETTINGS: dict[str, Any] = {
+    "report": {"interval_steps": 1000},
+    "transport": {"backend": "tcp"},
+    "timeouts": {"join": "10 min", "stall": "10 min", "heartbeat": "10 min"},
 }
 # These operators overwrite their first argument. The others that work in place also read it.
 OVERWRITING = "copy_", "fill_", "zero_"
@@ -89,13 +94,6 @@ def node_of(job: Job) -> Any:
     return False
 
 
-def barriers_of(node: Any) -> int:
-    """Returns the number of Gloo's collectives so far."""
-    if not node:
-        return 0
-    return int(node._get_backend(torch.device("cpu"))._get_sequence_number_for_group())
-
-
 def count_steps(job: Job, node: Any, out: str, communicates: bool) -> collections.Counter[str]:
     """Returns the counts of the steps after the warm-up."""
     torch.manual_seed(0)
@@ -107,17 +105,8 @@ def count_steps(job: Job, node: Any, out: str, communicates: bool) -> collection
     if communicates and settings is None:
         model = nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     elif communicates and settings is not None:
-        gossip = gossamer.join(
-            model,
-            optimizer,
-            node_group=node,
-            out=out,
-            report={"interval_steps": 1000},
-            transport={"backend": "tcp"},
-            timeouts={"join": "10 min", "stall": "10 min", "heartbeat": "10 min"},
-            **settings,
-        )
-    marks, own_barriers, total = [], 0, job.warm_up_steps + job.steps
+        gossip = gossamer.join(model, optimizer, node_group=node, out=out, **SETTINGS, **settings)
+    marks, total = [], job.warm_up_steps + job.steps
     for step in gossip.steps(total) if gossip else range(total):
         optimizer.zero_grad()
         model(int(os.environ["RANK"])).backward()
@@ -127,10 +116,8 @@ def count_steps(job: Job, node: Any, out: str, communicates: bool) -> collection
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if step + 1 in (job.warm_up_steps, total):
-            before = barriers_of(node)
             with between_rounds(gossip if job.method == "Default" else None):
-                marks.append(totals() + collections.Counter(barriers=before - own_barriers))
-            own_barriers += barriers_of(node) - before  # they belong to no step
+                marks.append(totals())
     if gossip:
         gossip.finish()
     return marks[1] - marks[0]
@@ -149,35 +136,53 @@ def between_rounds(gossip: gossamer.Gossip | None) -> Iterator[None]:
 
 
 def run_rank(job: Job, out: str) -> dict[str, float]:
-    """Returns the launches and barriers per step, and the bytes and instructions per step and parameter."""
+    """Returns the launches per step, and the bytes and instructions per step and parameter."""
     node = node_of(job)
     alone = count_steps(job._replace(warm_up_steps=1, steps=1), node, out, communicates=False)
     counts = {}
     for name, count in sorted(count_steps(job, node, out, communicates=True).items()):
-        divisor = 1 if name.endswith(("launches", "barriers")) else job.parameters
+        divisor = 1 if name.endswith("launches") else job.parameters
         counts[name] = round((count / job.steps - alone[name]) / divisor, 1) + 0.0  # avoids -0.0
     if dist.is_initialized():
         dist.destroy_process_group()
     return counts
 
 
+def jobs_of(method: str) -> list[Job]:
+    # Two sizes of a node tell the work on a slice from that on the whole model.
+    jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for gpus in (2, 4)]
+    if method == "Default":
+        jobs += [job._replace(sharded=True) for job in jobs]
+        # More nodes add hops.
+        jobs += [Job(method, nodes, 1, parameters=2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
+    return jobs
+
+
+def measure(server: ForkServer, job: Job) -> Iterator[tuple[str, dict[str, float]]]:
+    """Yields the entries of gpu_counts.json for a job."""
+    name = f"{job.method} with FSDP2" if job.sharded else job.method
+    with tempfile.TemporaryDirectory() as out:  # with checkpoints, a step has more barriers
+        yield f"{name}, {job.nodes} x {job.gpus}", server.launch(run_rank, job.nodes * job.gpus, job, out)[0]
+    settings = METHODS[job.method]
+    if settings is not None and job.gpus == 2:
+        with tempfile.TemporaryDirectory() as out:
+            ranks = server.launch(gpu_host_time.run_rank, 4, SETTINGS | settings | {"out": out}, job.sharded)
+        yield f"{name}, host", {key: round(max(rank[key] for rank in ranks), 5) for key in ranks[0]}
+
+
 def main() -> None:
-    argparse.ArgumentParser(description=__doc__).parse_args()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("methods", nargs="+", choices=METHODS)
+    args = parser.parse_args()
     os.environ.setdefault("GOSSAMER_LOG", "error")
-    # Two sizes of a node tell the work on a slice from that on the whole model. More nodes add hops.
-    jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for method in METHODS for gpus in (2, 4)]
-    jobs += [Job("Default", 2, gpus, sharded=True) for gpus in (2, 4)]
-    jobs += [Job("Default", nodes, 1, parameters=2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]
-    server, lines = ForkServer(), []
+    server, entries = ForkServer(), {}
     server.start()
-    for job in jobs:
-        with tempfile.TemporaryDirectory() as out:  # with checkpoints, a step has more barriers
-            counts = server.launch(run_rank, job.nodes * job.gpus, job, out)[0]
-        name = f"{job.method} with FSDP2" if job.sharded else job.method
-        lines.append(f'  "{name}, {job.nodes} x {job.gpus}": {json.dumps(counts)}')
-        print(lines[-1], file=sys.stderr)  # shows the progress
+    for job in itertools.chain.from_iterable(map(jobs_of, args.methods)):
+        for name, entry in measure(server, job):
+            entries[name] = entry
+            print(f"{name}: {entry}", file=sys.stderr)  # shows the progress
     server.stop()
-    print("{", ",\n".join(lines), "}", sep="\n")
+    print(json.dumps(entries))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
 """Projects the step time of 1B and 8B parameter models on large clusters, and prints Markdown tables.
 
-Gossip runs in the simulator, and all-reduce is an analytical lower bound. The work within a node comes from
-gpu_counts.json, which gpu_counts.py has counted on fake GPUs. docs/concepts/when-to-use.md explains the
-model.
+A step consists of the computation, the optimizer, what a method adds within a node, and waiting. Gossip waits
+as it does in the simulator, and all-reduce is an analytical lower bound. The constants describe the hardware.
+All that depends on Gossamer's code comes from gpu_counts.json, which --measure refreshes on the fake GPUs.
+Run that on an idle machine. Exits with status 1 if the default exceeds a limit.
+docs/concepts/benchmark.md explains the assumptions.
 """
 
 import argparse
@@ -11,12 +13,14 @@ import functools
 import itertools
 import json
 import math
+import os
 import random
 import statistics
 import subprocess
 import sys
 import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,8 +32,18 @@ class Model(NamedTuple):
 
     @property
     def compute_s(self) -> float:
-        """The median step time of a node, at 6 FLOPs per parameter and token."""
+        """The median time of the forward and backward pass, at 6 FLOPs per parameter and token."""
         return 6 * self.parameters * self.tokens / NODE_FLOPS
+
+    @property
+    def optimizer_s(self) -> float:
+        """The time of the optimizer's kernel on a GPU."""
+        return OPTIMIZER_BYTES * self.parameters / (GPUS if self.sharded else 1) / MEMORY_BYTES_PER_S
+
+    @property
+    def update_s(self) -> float:
+        """The same with PyTorch's clipping. The counts of a method are those beyond these two."""
+        return self.optimizer_s * (1 + CLIPPING_BYTES / OPTIMIZER_BYTES)
 
 
 class Exchange(NamedTuple):
@@ -51,14 +65,19 @@ class Network(NamedTuple):
 
 
 class Speeds(NamedTuple):
-    """How the compute times of a step differ between the nodes."""
+    """How the compute times of a step differ."""
 
-    sigma: float  # standard deviation of their logarithm
+    sigma: float  # standard deviation of their logarithm, for each GPU and step
     slowdown: float = 1  # of the last node
 
-    def factors(self, nodes: int) -> list[float]:
-        """Returns each node's median time, relative to that of a healthy one."""
-        return [1.0] * (nodes - 1) + [self.slowdown]
+
+class Scenario(NamedTuple):
+    """A row of a table. Its fields are keys of MODELS, NETWORKS and SPEEDS."""
+
+    model: str
+    network: str
+    speeds: str
+    nodes: int
 
 
 GPUS = 8  # per node; each exchanges its share of the model
@@ -67,35 +86,36 @@ MEMORY_BYTES_PER_S = 2.5e12  # per GPU
 INSTRUCTIONS_PER_S = 132 * 128 * 1.98e9  # of an H100's threads, if every issue slot is used
 MACHINE_PER_PTX_INSTRUCTION = 1.2  # assumed; the fake GPUs count PTX
 OPTIMIZER_BYTES = 28  # per parameter, of fused AdamW
-# The host's work after clipping's wait, before and after it launches the optimizer; from gpu_host_time.py.
-HOST_UPDATE_SECONDS = 5.9e-3, 14.5e-3
-SHARDED_HOST_UPDATE_SECONDS = 22.4e-3, 27.7e-3  # with its option --fsdp
-BARRIER_SECONDS = 1.3e-3  # between a node's processes, from --measure-barrier
+CLIPPING_BYTES = 12  # per parameter, of PyTorch's clip_grad_norm_()
 NVLINK_BYTES_PER_S = 370e9  # per GPU and direction
 LAUNCH_SECONDS = 3e-6  # assumed for a kernel or a copy
-HOST_SECONDS = 5e-6  # per chunk and hop, from --measure-host
 TCP_SECONDS_PER_GB = 1.0  # of a process's busiest thread, with TLS; measured by network_cost.py
 STAGING_SECONDS_PER_GB = 1 / 20  # assumed for a download over PCIe, which TCP needs
-JITTER = Speeds(sigma=0.05)
-# Both figures are computed from the example traces of Lin et al. 2025 (arXiv 2505.05713).
-UNEQUAL_SPEEDS = {
-    "Lengths vary": Speeds(sigma=0.094),
-    "One node is also slow": Speeds(sigma=0.094, slowdown=2.26),
-}
+# The unequal figures are computed from the example traces of Lin et al. 2025 (arXiv 2505.05713).
+EVEN, VARYING, SLOW_NODE = "Even", "Lengths vary", "One node is also slow"
+SPEEDS = {EVEN: Speeds(sigma=0), VARYING: Speeds(sigma=0.094), SLOW_NODE: Speeds(sigma=0.094, slowdown=2.26)}
 # With AdamW in float32, a copy of 8B parameters takes 128 GB, which is too much for one GPU.
-REPLICATED_MODEL = Model(10**9, 131072)
-SHARDED_MODELS = {"1B": Model(10**9, 131072, sharded=True), "8B": Model(8 * 10**9, 32768, sharded=True)}
-INFINIBAND = Network(3200, 5, rdma=True)
-NETWORKS = {
-    "InfiniBand, 8 x 400 Gbit/s": INFINIBAND,
-    "Ethernet, 100 Gbit/s": Network(100, 30),
-    "Ethernet, 10 Gbit/s": Network(10, 50),
+REPLICAS, SHARDED_1B, SHARDED_8B = "1B, replicas", "1B, FSDP2", "8B, FSDP2"
+MODELS = {
+    REPLICAS: Model(10**9, 131072),
+    SHARDED_1B: Model(10**9, 131072, sharded=True),
+    SHARDED_8B: Model(8 * 10**9, 32768, sharded=True),
+}
+INFINIBAND, ONE_ADAPTER = "InfiniBand, 8 x 400 Gbit/s", "InfiniBand, 1 x 100 Gbit/s"
+ETHERNETS = {"Ethernet, 100 Gbit/s": Network(100, 30), "Ethernet, 10 Gbit/s": Network(10, 50)}
+NETWORKS = {INFINIBAND: Network(3200, 5, rdma=True), ONE_ADAPTER: Network(100, 5, rdma=True)} | ETHERNETS
+# Of the default's step, relative to that of DDP or HSDP.
+LIMITS = {
+    Scenario(SHARDED_1B, INFINIBAND, EVEN, 8): 1.04,
+    Scenario(SHARDED_8B, INFINIBAND, EVEN, 8): 1.10,
+    Scenario(REPLICAS, INFINIBAND, EVEN, 8): 1.08,
+    Scenario(SHARDED_1B, INFINIBAND, VARYING, 32): 0.93,
 }
 METHODS: dict[str, dict[str, Any]] = {
     "Default": {"algorithm": "auto", "exact_steps": 0, "topology": {"family": "matchings"}},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
-# The simulated columns of --unequal. All are charged the default's work within a node.
+# The simulated columns of --slow-node. All are charged the default's work within a node.
 UNEQUAL_METHODS: dict[str, dict[str, Any]] = {
     "Default": METHODS["Default"],
     "Default with `balance`": METHODS["Default"]
@@ -106,11 +126,17 @@ UNEQUAL_METHODS: dict[str, dict[str, Any]] = {
 CLIPPING_TRAINER = {"batch_size": 64, "optimizer": {"clip": 1.0}}
 # The other rows of the tables send slices of gradients, as this algorithm does.
 ALL_REDUCE: dict[str, Any] = {"algorithm": "all-reduce", "topology": {"family": "complete"}}
-COUNTS = json.loads(Path(__file__).with_name("gpu_counts.json").read_text())
+ROOT = Path(__file__).resolve().parents[1]
+COUNTS_FILE = ROOT / "benchmarks/gpu_counts.json"
+COUNTS = json.loads(COUNTS_FILE.read_text())
+ELEMENTS = {"fp32": 4, "bf16": 2}  # the bytes of a gradient in the all-reduce of DDP or HSDP
 SOURCES = "runtime", "hop", "torch"  # of the work that counts_per_gpu() returns
-TASK = Path(__file__).resolve().parents[1] / "examples/survey/task.yaml"  # its payloads are scaled up
+TASK = ROOT / "examples/survey/task.yaml"  # its payloads are scaled up
+SIMULATOR_NOTES = "gossamer: results in", "gossamer: simulating on"
 STEPS = 12  # one DiLoCo round
-UNEQUAL_WARM_UP_STEPS, UNEQUAL_STEPS = 20, 100
+# With even times on a non-blocking network, only the number of hops counts, and more nodes add none.
+EVEN_NODES_MAX = 16
+UNEQUAL_WARM_UP_STEPS, UNEQUAL_STEPS, UNEQUAL_NODE_STEPS = 20, 40, 3200  # the last two are minimums
 
 
 @functools.cache
@@ -124,6 +150,10 @@ def planned_exchange(method: str, model: Model, nodes: int) -> Exchange:
     return Exchange(run["chunks"], run["payload_bytes"])
 
 
+def job_name(method: str, model: Model) -> str:
+    return f"{method} with FSDP2" if model.sharded else method
+
+
 def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
     """Scales the counts of a step to a node of GPUS processes.
 
@@ -131,7 +161,7 @@ def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
     are counted separately, because these kernels compute the most per byte.
     """
     counted_nodes = 1 if method == "DDP" else 2
-    job = f"{method} with FSDP2" if model.sharded else method
+    job = job_name(method, model)
     two, four = (collections.defaultdict(float, COUNTS[f"{job}, {counted_nodes} x {n}"]) for n in (2, 4))
     counts = four.copy()
     # A pass covers either the whole model or one slice.
@@ -156,65 +186,110 @@ def pass_seconds(counts: dict[str, float], source: str, model: Model) -> float:
 
 
 def idle_seconds(method: str, model: Model) -> float:
-    """Returns how long the GPU waits for the host in a step. Only DDP clips without draining its queue."""
-    if method == "DDP":
-        return 0.0
-    before, after = SHARDED_HOST_UPDATE_SECONDS if model.sharded else HOST_UPDATE_SECONDS
-    own_parameters = model.parameters / GPUS if model.sharded else model.parameters
-    return before + max(0, after - OPTIMIZER_BYTES * own_parameters / MEMORY_BYTES_PER_S)
+    """Returns how long the GPU has nothing to do in a step, because it waits for the host."""
+    host = COUNTS[f"{job_name(method, model)}, host"]
+    after_wait = host["wait to optimizer s"] + max(0, host["optimizer to next step s"] - model.optimizer_s)
+    # A host that does not wait may be a step ahead.
+    return float(max(host["waits"] * after_wait, host["after backward s"] - model.compute_s))
 
 
-def node_seconds(method: str, model: Model, nodes: int) -> float:
-    """Returns what a method's passes, launches, host work, barriers and collectives add to a node's step."""
+def barrier_seconds(method: str, model: Model) -> float:
+    """Returns the time of the barriers after the backward pass. A host that runs ahead would hide them."""
+    host, times = COUNTS[f"{job_name(method, model)}, host"], COUNTS["Times"]
+    return float(host["barriers"] * times["barrier s"] + host["other Gloo collectives"] * times["Gloo s"])
+
+
+def node_costs(method: str, model: Model, nodes: int) -> dict[str, float]:
+    """Returns the seconds that a method adds to a node's step, by their cause."""
     counts = counts_per_gpu(method, model, nodes)
-    passes = sum(pass_seconds(counts, source, model) for source in SOURCES)
-    launches = (counts["runtime launches"] + counts["torch launches"]) * LAUNCH_SECONDS
     ring = (GPUS - 1) / GPUS * model.parameters / NVLINK_BYTES_PER_S
     # The sum of the gradients overlaps with the backward pass, whereas nothing hides an all-gather.
     reduction = max(0, 2 * counts["reduced bytes"] * ring - 2 / 3 * model.compute_s)
-    # This is an upper bound, because the GPU still has work during some of the barriers.
-    idle = idle_seconds(method, model) + counts["barriers"] * BARRIER_SECONDS
-    return passes + launches + idle + reduction + counts["gathered bytes"] * ring
+    return {
+        "Passes": sum(pass_seconds(counts, source, model) for source in SOURCES),
+        "Launches": (counts["runtime launches"] + counts["torch launches"]) * LAUNCH_SECONDS,
+        "Waiting for the host": 0.0 if method == "DDP" else idle_seconds(method, model),
+        "Barriers": 0.0 if method == "DDP" else barrier_seconds(method, model),
+        "Collectives in the node": reduction + counts["gathered bytes"] * ring,
+    }
 
 
-def all_reduce_step_time(
-    model: Model,
-    network: Network,
-    nodes: int,
-    element_bytes: int,
-    overlap: bool,
-    speeds: Speeds = JITTER,
-    steps: int = STEPS,
-) -> float:
-    """Returns the mean step time in seconds of an all-reduce with perfect or no overlap, and no latency."""
-    transfer = 2 * (nodes - 1) / nodes * element_bytes * model.parameters / (network.gbit_per_s * 1e9 / 8)
-    rng = random.Random(0)
-    slowest = (
-        model.compute_s
-        * max(factor * rng.lognormvariate(0, speeds.sigma) for factor in speeds.factors(nodes))
-        for _ in range(steps)
-    )
+def fixed_seconds(method: str, model: Model, nodes: int) -> float:
+    """Returns a node's work besides the computation. HSDP is charged none beyond FSDP2's own."""
+    if method == "DDP" and model.sharded:
+        return model.update_s
+    return model.update_s + sum(node_costs(method, model, nodes).values())
+
+
+def transfer_seconds(model: Model, gbit_per_s: float, nodes: int, element_bytes: int) -> float:
+    """Returns the time of an all-reduce between the nodes, without any latency."""
+    return 2 * (nodes - 1) / nodes * element_bytes * model.parameters / (gbit_per_s * 1e9 / 8)
+
+
+def log_times_of_slowest(gpus: int, sigma: float, points: int = 2000) -> list[float]:
+    """Returns evenly spaced quantiles of the logarithm of the slowest GPU's time, relative to the median."""
+    normal = statistics.NormalDist()
+    return [sigma * normal.inv_cdf(((point + 0.5) / points) ** (1 / gpus)) for point in range(points)]
+
+
+@functools.cache
+def all_reduce_factor(speeds: Speeds, nodes: int) -> float:
+    """Returns the mean time of the slowest GPU of all, relative to the median."""
+    others = log_times_of_slowest(GPUS * (nodes - 1), speeds.sigma)
+    last = log_times_of_slowest(GPUS, speeds.sigma)
+    random.Random(0).shuffle(last)
+    pairs = zip(others, last, strict=True)
+    return statistics.fmean(max(math.exp(other), speeds.slowdown * math.exp(own)) for other, own in pairs)
+
+
+def all_reduce_step_time(scenario: Scenario, element_bytes: int) -> float:
+    """Returns the mean seconds per step of DDP or HSDP. The backward pass hides what it can of a transfer."""
+    model, speeds, nodes = MODELS[scenario.model], SPEEDS[scenario.speeds], scenario.nodes
+    transfer = transfer_seconds(model, NETWORKS[scenario.network].gbit_per_s, nodes, element_bytes)
+    compute = model.compute_s * all_reduce_factor(speeds, nodes)
     # The forward pass takes a third of the step, and produces no gradients to send.
-    return statistics.mean(max(compute, compute / (3 if overlap else 1) + transfer) for compute in slowest)
+    return max(compute, compute / 3 + transfer) + speeds.slowdown * fixed_seconds("DDP", model, nodes)
 
 
-def simulated_cluster(
-    model: Model, network: Network, nodes: int, name: str, speeds: Speeds
-) -> dict[str, Any]:
-    """Returns the simulator's network file, with the costs of the method `name`."""
+def exact_start_step_time(scenario: Scenario) -> float:
+    """Returns the seconds of one of the default's first steps, with even times and without any overlap."""
+    model, nodes = MODELS[scenario.model], scenario.nodes
+    transfer = transfer_seconds(model, NETWORKS[scenario.network].usable_gbit_per_s, nodes, 4)
+    return model.compute_s + transfer + fixed_seconds("Exact start", model, nodes)
+
+
+def even_cluster(model: Model, network: Network, nodes: int, name: str) -> dict[str, Any]:
+    """Returns the simulator's network file for even step times, with the costs of the method `name`."""
     exchange = planned_exchange(name, model, nodes)
     # The host prepares one chunk while another travels, so the slower of the two limits the rate.
     gigabytes = 1e-9 * exchange.payload_bytes
-    host_s = HOST_SECONDS * exchange.chunks + (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes
+    host_s = (
+        COUNTS["Times"]["chunk s"] * exchange.chunks + (not network.rdma) * STAGING_SECONDS_PER_GB * gigabytes
+    )
     # A simulated peer is one GPU of each node, with its share of the model and of the NIC.
     gbit_per_s = min(network.usable_gbit_per_s / GPUS, 8 * gigabytes / host_s)
-    compute_s = model.compute_s + node_seconds(name, model, nodes)
     return {
         "nic_bandwidth": f"{gbit_per_s} Gbit/s",
         "latency": f"{network.latency_us} us",
-        "compute": {"lognormal": f"{compute_s} s", "sigma": speeds.sigma},
-        "stragglers": [{"peer": nodes - 1, "factor": speeds.slowdown}],
+        "compute": f"{model.compute_s + fixed_seconds(name, model, nodes)} s",
         "emulated_model": {"parameters": model.parameters // GPUS},
+    }
+
+
+def unequal_cluster(speeds: Speeds, nodes: int) -> dict[str, Any]:
+    """Returns the network file of nodes that only compute, and whose median GPU takes one second for that.
+
+    A node takes as long as its slowest GPU. The simulator needs a lognormal distribution for that, and this
+    one also gives the slowest node of all the right time, so it does not shorten the waits of gossip.
+    """
+    of_node, of_all = (statistics.fmean(log_times_of_slowest(n, speeds.sigma)) for n in (GPUS, GPUS * nodes))
+    sigma = (of_all - of_node) / statistics.fmean(log_times_of_slowest(nodes, 1))
+    network = NETWORKS[INFINIBAND]
+    return {
+        "nic_bandwidth": f"{network.gbit_per_s / GPUS} Gbit/s",
+        "latency": f"{network.latency_us} us",
+        "compute": {"lognormal": f"{math.exp(of_node)} s", "sigma": sigma},
+        "stragglers": [{"peer": nodes - 1, "factor": speeds.slowdown}],
     }
 
 
@@ -243,26 +318,31 @@ def simulate(cluster: dict[str, Any], nodes: int, settings: dict[str, Any], step
         # The run of one step is meant to end before DiLoCo's first round, which the command warns about.
         if steps > 1 or result.returncode:
             lines = result.stderr.splitlines(keepends=True)
-            sys.stderr.writelines(line for line in lines if not line.startswith("gossamer: results in"))
+            sys.stderr.writelines(line for line in lines if not line.startswith(SIMULATOR_NOTES))
         result.check_returncode()
         return dict(json.loads(Path(directory, "out/summary.json").read_text()))
 
 
-def simulated_step_time(model: Model, network: Network, nodes: int, name: str) -> float:
+@functools.cache
+def even_step_time(model: Model, network: Network, nodes: int, name: str) -> float:
     """Returns the mean step time in seconds of a simulated run without an exact start."""
-    cluster = simulated_cluster(model, network, nodes, name, JITTER)
+    cluster = even_cluster(model, network, nodes, name)
     # The first step has no delayed hop to wait for.
     short, long = (simulate(cluster, nodes, METHODS[name], steps) for steps in (1, 1 + STEPS))
     return float(long["wall_s"] - short["wall_s"]) / STEPS
 
 
-def sustained_step_time(cluster: dict[str, Any], nodes: int, settings: dict[str, Any]) -> float:
-    """Returns the seconds in which the nodes of a job that clips do one step's work each, on average.
+@functools.cache
+def gossip_factor(speeds: Speeds, nodes: int, method: str) -> float:
+    """Returns the time in which the nodes of a job that clips do one step each, relative to the median GPU's.
 
     It adds up their rates, because asynchronous nodes do not end a short job at the same time.
     """
+    if speeds == SPEEDS[EVEN]:
+        return 1.0
+    cluster, settings = unequal_cluster(speeds, nodes), UNEQUAL_METHODS[method]
     settings = settings | {"trainer": CLIPPING_TRAINER | settings.get("trainer", {})}
-    lengths = UNEQUAL_WARM_UP_STEPS, UNEQUAL_WARM_UP_STEPS + UNEQUAL_STEPS
+    lengths = UNEQUAL_WARM_UP_STEPS, UNEQUAL_WARM_UP_STEPS + max(UNEQUAL_STEPS, UNEQUAL_NODE_STEPS // nodes)
     short, long = (simulate(cluster, nodes, settings, steps) for steps in lengths)
     nominal = settings["trainer"].get("gradient_accumulation_steps", 1)
     rates = []
@@ -273,7 +353,16 @@ def sustained_step_time(cluster: dict[str, Any], nodes: int, settings: dict[str,
     return nodes / math.fsum(rates)
 
 
-def measure_host_seconds() -> float:
+def gossip_step_time(scenario: Scenario, method: str) -> float:
+    """Returns the mean seconds per step. A slow node is also slow at the method's work."""
+    model, speeds = MODELS[scenario.model], SPEEDS[scenario.speeds]
+    charged = method if method in METHODS else "Default"
+    even = even_step_time(model, NETWORKS[scenario.network], min(scenario.nodes, EVEN_NODES_MAX), charged)
+    waiting = gossip_factor(speeds, scenario.nodes, method)
+    return model.compute_s * waiting + speeds.slowdown * (even - model.compute_s)
+
+
+def measure_chunk_seconds() -> float:
     """Returns a peer's CPU time per chunk and hop, with chunks so small that arithmetic hardly counts."""
     import numpy as np
 
@@ -296,126 +385,127 @@ def measure_host_seconds() -> float:
     return max(gossamer.launch(run_peer, 2).values)
 
 
-def measure_barrier_seconds() -> float:
-    """Returns a process's CPU time for the all-gather of 4 KiB with which Gloo carries a node's barrier.
-
-    Its messages follow each other around a ring, so this is about its duration if each process has a core.
-    """
+def measure_barrier_seconds(processes: int) -> list[tuple[float, float]]:
+    """Returns the CPU time and the duration of a node's barrier, and those of a small all-gather of Gloo."""
     import torch
     import torch.distributed as dist
 
     import gossamer
 
-    def run_process() -> float:
+    def run_process() -> list[tuple[float, float]]:
         dist.init_process_group("gloo")
-        rows, times = [torch.zeros(4096, dtype=torch.uint8) for _ in range(GPUS)], []
-        for _ in range(200):
-            start = time.process_time()
-            dist.all_gather(rows, torch.ones(4096, dtype=torch.uint8))
-            times.append(time.process_time() - start)
+        rows = [torch.zeros(4096, dtype=torch.uint8) for _ in range(processes)]
+        gather = functools.partial(dist.all_gather, rows, torch.ones(4096, dtype=torch.uint8))
+        times, repeats = [], 200
+        with gossamer.join(torch.nn.Linear(64, 64), None, "custom", node_group=dist.group.WORLD) as gossip:
+            assert gossip._comm.node
+            for call in gossip._comm.node.group.barrier, gather:
+                call()
+                cpu, wall = time.process_time(), time.perf_counter()
+                for _ in range(repeats):
+                    call()
+                times.append(((time.process_time() - cpu) / repeats, (time.perf_counter() - wall) / repeats))
         dist.destroy_process_group()
-        return statistics.median(times)
+        return times
 
-    return max(gossamer.launch(run_process, GPUS).values)
-
-
-def print_node_costs(nodes: int) -> None:
-    columns = (
-        "Memory traffic",
-        "Instructions",
-        "All-reduced",
-        "All-gathered",
-        "Launches and copies",
-        "Barriers",
-        "Added time, ms",
-    )
-    print("\n| Method |", " | ".join(columns), "|\n" + "|---" * (1 + len(columns)) + "|")
-    rows = {method: (method, REPLICATED_MODEL) for method in ("DDP", *METHODS, "Exact start")}
-    rows |= {f"Default with FSDP2, {size}": ("Default", model) for size, model in SHARDED_MODELS.items()}
-    for name, (method, model) in rows.items():
-        counts = counts_per_gpu(method, model, nodes)
-        traffic, instructions, launches = (
-            sum(counts[f"{source} {kind}"] for source in SOURCES)
-            for kind in ("bytes", "instructions", "launches")
-        )
-        print(
-            f"| {name} | {traffic:.0f} | {instructions:.0f} |",
-            f"{counts['reduced bytes']:.1f} | {counts['gathered bytes']:.1f} |",
-            f"{launches:.0f} | {counts['barriers']:.0f} | {1000 * node_seconds(method, model, nodes):.0f} |",
-        )
+    by_process = gossamer.launch(run_process, processes, progress=False).values
+    return [max(times) for times in zip(*by_process, strict=True)]
 
 
-def print_unequal_speeds(model: Model, node_counts: list[int]) -> None:
-    """Prints the seconds per step on InfiniBand if the nodes' step times differ."""
-    columns = ["Step times", "Nodes", "No waiting", "DDP", *UNEQUAL_METHODS]
-    print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
-    for (name, speeds), nodes in itertools.product(UNEQUAL_SPEEDS.items(), node_counts):
-        mean_factor = math.exp(speeds.sigma**2 / 2) * statistics.harmonic_mean(speeds.factors(nodes))
-        slowest = all_reduce_step_time(model, INFINIBAND, nodes, 2, overlap=True, speeds=speeds, steps=2000)
-        # As in the simulator, the work within a node varies with its computation.
-        ddp_s = model.compute_s + node_seconds("DDP", model, nodes)
-        times = [ddp_s * mean_factor, ddp_s * slowest / model.compute_s]
-        cluster = simulated_cluster(model, INFINIBAND, nodes, "Default", speeds)
-        times += [sustained_step_time(cluster, nodes, settings) for settings in UNEQUAL_METHODS.values()]
-        print_row([name, f"{nodes:,}"], times)
+def measure(methods: list[str]) -> None:
+    """Refreshes COUNTS and their file."""
+    command = ["tests/cuda/pytorch/run", sys.executable, "-m", "benchmarks.gpu_counts", *methods]
+    COUNTS.update(json.loads(subprocess.check_output(command, cwd=ROOT)))
+    # A whole node's processes lack cores here, so only their CPU time counts. That omits the time to wake up.
+    pairs = zip(measure_barrier_seconds(GPUS), measure_barrier_seconds(2), strict=True)
+    barrier, gloo = (max(cpu_of_node, duration_of_two) for (cpu_of_node, _), (_, duration_of_two) in pairs)
+    times = {"barrier s": barrier, "Gloo s": gloo, "chunk s": measure_chunk_seconds()}
+    COUNTS["Times"] = {name: round(seconds, 7) for name, seconds in times.items()}
+    lines = [f'  "{name}": {json.dumps(entry)}' for name, entry in COUNTS.items()]
+    COUNTS_FILE.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
-def print_sharded_nodes(node_counts: list[int]) -> None:
-    """Prints the seconds per step of FSDP2 nodes. HSDP is charged no work beyond FSDP2's own."""
-    methods = "Default", "Default with `balance`"
-    columns = ["Model", "Network", "Step times", "Nodes", "HSDP, fp32", "HSDP, bf16", *methods]
-    print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
-    for (size, model), (network_name, network) in itertools.product(SHARDED_MODELS.items(), NETWORKS.items()):
-        situations = {"Even": Speeds(sigma=0)} | (UNEQUAL_SPEEDS if network == INFINIBAND else {})
-        for (name, speeds), nodes in itertools.product(situations.items(), node_counts):
-            times = [
-                all_reduce_step_time(model, network, nodes, width, overlap=True, speeds=speeds, steps=2000)
-                for width in (4, 2)
-            ]
-            cluster = simulated_cluster(model, network, nodes, "Default", speeds)
-            times += [sustained_step_time(cluster, nodes, UNEQUAL_METHODS[method]) for method in methods]
-            print_row([size, network_name, name, f"{nodes:,}"], times)
+def project(scenario: Scenario, methods: list[str]) -> dict[str, Any]:
+    """Returns a row with the seconds per step. The ratio is the first method's to the faster all-reduce's."""
+    row = {"Model": scenario.model, "Network": scenario.network, "Step times": scenario.speeds}
+    times = {f"All-reduce, {name}": all_reduce_step_time(scenario, size) for name, size in ELEMENTS.items()}
+    fastest = min(times.values())
+    for method in methods:
+        is_exact = method == "Exact start"
+        times[method] = exact_start_step_time(scenario) if is_exact else gossip_step_time(scenario, method)
+    return row | {"Nodes": scenario.nodes} | times | {"Ratio": times[methods[0]] / fastest}
 
 
-def print_row(labels: list[str], times: list[float]) -> None:
-    print("|", " | ".join([*labels, *(f"{seconds:.3f}" for seconds in times)]), "|", flush=True)
+def added_milliseconds(method: str, model: str, nodes: int) -> dict[str, Any]:
+    costs = {cause: 1000 * seconds for cause, seconds in node_costs(method, MODELS[model], nodes).items()}
+    return {"Method": method, "Model": model, "Nodes": nodes} | costs | {"Total": sum(costs.values())}
 
 
-def main() -> None:
+def infiniband_tables(node_counts: list[int]) -> dict[str, list[dict[str, Any]]]:
+    situations = (INFINIBAND, EVEN), (INFINIBAND, VARYING), (ONE_ADAPTER, EVEN)
+    with ThreadPoolExecutor(os.cpu_count()) as pool:  # the longest simulations, whose results are cached
+        list(pool.map(lambda nodes: gossip_factor(SPEEDS[VARYING], nodes, "Default"), node_counts))
+    steps = [
+        project(Scenario(model, *situation, nodes), ["Default"])
+        for model, situation, nodes in itertools.product(MODELS, situations, node_counts)
+    ]
+    methods = [("DDP", REPLICAS)] + [("Default", model) for model in MODELS]
+    return {
+        "Seconds per step": steps,
+        "Added milliseconds per step": [
+            added_milliseconds(method, model, node_counts[0]) for method, model in methods
+        ],
+        "Limits": [project(scenario, ["Default"]) | {"Limit": limit} for scenario, limit in LIMITS.items()],
+    }
+
+
+def ethernet_tables(node_counts: list[int]) -> dict[str, list[dict[str, Any]]]:
+    def rows(models: list[str], methods: list[str]) -> list[dict[str, Any]]:
+        cells = itertools.product(models, ETHERNETS, [EVEN], node_counts)
+        return [project(Scenario(*cell), methods) for cell in cells]
+
+    return {
+        "Seconds per step of replicas": rows([REPLICAS], [*METHODS, "Exact start"]),
+        "Seconds per step with FSDP2": rows([SHARDED_1B, SHARDED_8B], ["Default"]),
+    }
+
+
+def slow_node_tables(node_counts: list[int]) -> dict[str, list[dict[str, Any]]]:
+    cells = itertools.product(MODELS, [INFINIBAND], [SLOW_NODE], node_counts)
+    return {"Seconds per step": [project(Scenario(*cell), list(UNEQUAL_METHODS)) for cell in cells]}
+
+
+def markdown_table(rows: list[dict[str, Any]]) -> str:
+    """Formats one of the tables, which may have been read from the file of --json."""
+    lines = [list(rows[0]), ["---"] * len(rows[0])]
+    for row in rows:
+        lines.append([f"{cell:.3f}" if isinstance(cell, float) else str(cell) for cell in row.values()])
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32])
-    parser.add_argument("--measure-host", action="store_true", help="only measure the CPU time per chunk")
-    parser.add_argument(
-        "--unequal", action="store_true", help="only project unequal step times on InfiniBand"
-    )
-    parser.add_argument("--fsdp", action="store_true", help="only project FSDP2 nodes against HSDP")
-    parser.add_argument("--measure-barrier", action="store_true", help="only measure a node's barrier")
+    parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32, 128])
+    parser.add_argument("--measure", action="store_true", help="first measure what the tables depend on")
+    parser.add_argument("--json", type=Path, help="also write the tables and the measurements to this file")
+    instead = parser.add_mutually_exclusive_group()
+    instead.add_argument("--ethernet", action="store_true", help="project Ethernet instead of InfiniBand")
+    instead.add_argument("--slow-node", action="store_true", help="project a node that stays slow")
     args = parser.parse_args()
-    if args.measure_barrier:
-        print(f"{1e6 * measure_barrier_seconds():.0f} us per barrier")
-        return
-    if args.measure_host:
-        print(f"{1e6 * measure_host_seconds():.1f} us per chunk and hop")
-        return
-    if args.unequal:
-        print_unequal_speeds(REPLICATED_MODEL, args.nodes)
-        return
-    if args.fsdp:
-        print_sharded_nodes(args.nodes)
-        return
-    model = REPLICATED_MODEL
-    columns = ["Network", "Nodes", "DDP, fp32", "DDP, bf16", *METHODS, "Exact start"]
-    print("|", " | ".join(columns), "|\n" + "|---" * len(columns) + "|")
-    for (name, network), nodes in itertools.product(NETWORKS.items(), args.nodes):
-        ddp = node_seconds("DDP", model, nodes)
-        times = [ddp + all_reduce_step_time(model, network, nodes, width, overlap=True) for width in (4, 2)]
-        times += [simulated_step_time(model, network, nodes, method) for method in METHODS]
-        usable = network._replace(gbit_per_s=network.usable_gbit_per_s)
-        exact = all_reduce_step_time(model, usable, nodes, 4, overlap=False)
-        times.append(exact + node_seconds("Exact start", model, nodes))
-        print_row([name, f"{nodes:,}"], times)
-    print_node_costs(args.nodes[0])
+    make_tables, methods = infiniband_tables, ["DDP", "Default"]
+    if args.ethernet:
+        make_tables, methods = ethernet_tables, ["DDP", *METHODS, "Exact start"]
+    elif args.slow_node:
+        make_tables = slow_node_tables
+    if args.measure:
+        measure(methods)
+    tables = make_tables(args.nodes)
+    for title, rows in tables.items():
+        print(f"{title}\n\n{markdown_table(rows)}\n")
+    if args.json:
+        args.json.write_text(json.dumps(tables | {"Measurements": COUNTS}, indent=2) + "\n")
+    return int(any(row["Ratio"] > row["Limit"] for row in tables.get("Limits", [])))
 
 
 if __name__ == "__main__":
-    main()
+    sys.exit(main())

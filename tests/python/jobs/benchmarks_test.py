@@ -40,17 +40,6 @@ def test_stale_model_has_absences_on_either_side_of_the_limit(capsys, monkeypatc
     assert 0 < int(short) <= 32 < int(long)
 
 
-def test_projections_measure_the_host(capsys):
-    run_script("projections.py", "--measure-host")
-    assert float(capsys.readouterr().out.removesuffix(" us per chunk and hop\n").split()[-1]) > 0
-
-
-@pytest.mark.long
-def test_projections_measure_a_barrier(capsys):
-    run_script("projections.py", "--measure-barrier")
-    assert float(capsys.readouterr().out.removesuffix(" us per barrier\n").split()[-1]) > 0
-
-
 def test_memory_of_all_reduce_stays_within_its_limit(capsys):
     """It comes closest to its limit, which holds from the default size of the model on."""
     with pytest.raises(SystemExit) as status:
@@ -72,25 +61,3 @@ def test_kernels_have_rows_for_torch_equivalents(build_dir, capsys):
     launch(run_script, 1, "torch_kernels.py", "--elements", "10000")
     names = {line[:40].strip() for line in capsys.readouterr().out.splitlines() if line.endswith(" ms")}
     assert len(names) == 5 and names <= set(rows)
-
-
-def test_projections_count_instructions_and_host_time():
-    script = runpy.run_path(str(BENCHMARKS / "projections.py"))
-    large, empty = script["Model"](10**9, 1), script["Model"](0, 1)
-    # 25 GB take 10 ms, and an H100 issues 1.2e12 instructions in 35.9 ms.
-    for instructions, seconds in (1, 0.01), (1000, 0.0359):
-        counts = {"hop bytes": 25, "hop instructions": instructions}
-        assert script["pass_seconds"](counts, "hop", large) == pytest.approx(seconds, rel=0.01)
-    assert script["counts_per_gpu"]("Default", large, 8)["hop instructions"] > 0
-    idle = script["idle_seconds"]
-    assert 0 == idle("DDP", large) < idle("Default", large) < idle("Default", empty)
-
-
-def test_projections_charge_a_sharded_node_for_barriers_but_not_for_gathering_the_model():
-    script = runpy.run_path(str(BENCHMARKS / "projections.py"))
-    model, node_seconds = script["SHARDED_MODELS"]["8B"], script["node_seconds"]
-    counts = script["counts_per_gpu"]("Default", model, 8)
-    assert counts["barriers"] >= 1 and counts["gathered bytes"] == counts["reduced bytes"] == 0
-    before = node_seconds("Default", model, 8)
-    node_seconds.__globals__["BARRIER_SECONDS"] += 1
-    assert node_seconds("Default", model, 8) - before == pytest.approx(counts["barriers"])

@@ -1,4 +1,5 @@
 // Binds _core.Exchange: what the algorithm does with gradients and models. See runtime/session/session.h.
+#include "python/python_messages.h"
 #include "python/python_worker.h"
 #include "runtime/session/exchange/script_messages.h"
 
@@ -158,27 +159,27 @@ void bind_custom_rules(nb::class_<PythonExchange>& type) {
       "round"_a, "Returns the weights of the outgoing and incoming edges by rank, and the self weight.");
   type.def(
       "send",
-      [](PythonExchange& self, PeerId to, const nb::bytes& message) {
-        const std::string_view bytes(message.c_str(), message.size());
+      [](PythonExchange& self, PeerId to, const PythonPieces& pieces) {
+        const MessagePieces message = views_of(pieces);
         self.owner.call([&, host = self.owner.simulated_host()](Worker& worker) {
-          const Result<> queued = worker.session().messages().send(to, std::string(bytes));
+          const Result<> queued = worker.session().messages().send(to, join_pieces(message));
           if (!queued && queued.error().code == Errc::would_block && host) host->before_poll();
           return queued;
         });
       },
-      "to"_a, "message"_a, "Queues a message on the data transport without waiting.");
+      "to"_a, "pieces"_a.noconvert(), "Queues a copy of a message on the data transport without waiting.");
   type.def(
       "receive",
       [](PythonExchange& self, std::optional<PeerId> source, std::optional<double> timeout_s) {
         std::optional<Duration> timeout;
         if (timeout_s) timeout = from_seconds(*timeout_s);
-        const auto arrived = self.owner.call([&, host = self.owner.simulated_host()](Worker& worker) {
+        auto arrived = self.owner.call([&, host = self.owner.simulated_host()](Worker& worker) {
           if (host) host->before_poll();
           return worker.session().messages().receive(source, timeout);
         });
-        std::vector<std::pair<PeerId, nb::bytes>> messages;
-        for (const MessageQueues::Message& message : arrived)
-          messages.emplace_back(message.from, to_bytes(message.bytes));
+        std::vector<std::pair<PeerId, PythonMessage>> messages;
+        for (MessageQueues::Message& message : arrived)
+          messages.emplace_back(message.from, to_python(std::move(message.bytes)));
         return messages;
       },
       "source"_a.none(), "timeout_s"_a.none(),

@@ -1,6 +1,7 @@
 // Binds _core.Group: the ranks of a run, and the messages and collectives between them.
 #include <algorithm>
 
+#include "python/python_messages.h"
 #include "python/python_worker.h"
 #include "runtime/group/average_base.h"
 #include "runtime/worker/averaging/combine_models.h"
@@ -106,34 +107,35 @@ void bind_byte_collectives(nb::class_<PythonGroup>& type) {
       "data"_a.noconvert(), "root"_a, "Collective: overwrites an array of bytes with that of ``root``.");
   type.def(
       "all_gather",
-      [](PythonGroup& self, const nb::bytes& data, bool omits_repeats, bool of_script) {
-        const std::string_view own(data.c_str(), data.size());
+      [](PythonGroup& self, const PythonPieces& pieces, bool omits_repeats, bool of_script) {
+        const MessagePieces own = views_of(pieces);
         SmallValues small = SmallValues::uncounted;
         if (of_script)
           small = self.owner.simulated_host() ? SmallValues::on_data_plane : SmallValues::counted;
-        const auto gathered =
-            self.call([&](Group& group) { return group.all_gather(own, omits_repeats, small); });
-        std::vector<nb::bytes> result;
-        for (const std::string& bytes : gathered) result.push_back(to_bytes(bytes));
+        auto gathered =
+            self.call([&](Group& group) { return group.all_gather_pieces(own, omits_repeats, small); });
+        std::vector<std::pair<PeerId, PythonMessage>> result;
+        for (PeerId peer = 0; peer < gathered.size(); ++peer)
+          if (!gathered[peer].empty()) result.emplace_back(peer, to_python(std::move(gathered[peer])));
         return result;
       },
-      "data"_a, "omits_repeats"_a = false, "of_script"_a = false,
-      "Collective: returns every peer's data by rank. The entries of absent peers are empty.\n\n"
-      "With ``omits_repeats``, so may be those that a lower rank has too. Data ``of_script`` counts as "
-      "traffic however small it is.");
+      "pieces"_a.noconvert(), "omits_repeats"_a = false, "of_script"_a = false,
+      "Collective: returns the rank and the message of every peer that is present.\n\n"
+      "With ``omits_repeats``, it may leave out those that a lower rank has too. A message ``of_script`` "
+      "counts as traffic however small it is.");
   type.def(
       "send_receive",
-      [](PythonGroup& self, const nb::bytes& data, const std::vector<PeerId>& send_to,
+      [](PythonGroup& self, const PythonPieces& pieces, const std::vector<PeerId>& send_to,
          const std::vector<PeerId>& receive_from) {
-        const std::string_view own(data.c_str(), data.size());
-        const auto received =
+        const MessagePieces own = views_of(pieces);
+        auto received =
             self.call([&](Group& group) { return group.send_receive(own, send_to, receive_from); });
-        std::map<PeerId, nb::bytes> result;
-        for (const auto& [sender, bytes] : received) result.emplace(sender, to_bytes(bytes));
+        std::map<PeerId, PythonMessage> result;
+        for (auto& [sender, bytes] : received) result.emplace(sender, to_python(std::move(bytes)));
         return result;
       },
-      "data"_a, "send_to"_a, "receive_from"_a,
-      "Collective: exchanges data with the listed peers, and returns theirs by rank.");
+      "pieces"_a.noconvert(), "send_to"_a, "receive_from"_a,
+      "Collective: sends a message to the listed peers from its own memory, and returns theirs by rank.");
 }
 
 void bind_tensor_collectives(nb::class_<PythonGroup>& type) {
@@ -182,6 +184,9 @@ void bind_tensor_collectives(nb::class_<PythonGroup>& type) {
 void bind_group(nb::module_& module) {
   nb::class_<AverageBase>(module, "AverageBase", "What ``Group.average_weights()`` keeps for its next call.")
       .def(nb::init<>(), "Creates an empty base.");
+  module.def(
+      "join_pieces", [](const PythonPieces& pieces) { return to_python(join_pieces(views_of(pieces))); },
+      "pieces"_a.noconvert(), "Returns a copy of a message, as its receiver would get it.");
   auto type = bind_worker_part<PythonGroup>(
       module, "Group", "The ranks of a run, and the messages and collectives between them.");
   bind_ranks(type);

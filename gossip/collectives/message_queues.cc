@@ -27,7 +27,7 @@ bool MessageQueues::has_room(std::size_t unread_messages, std::size_t unread_byt
   return unread_messages < kUnreadMessagesMax && size <= bytes_max_ - unread_bytes;
 }
 
-Result<> MessageQueues::send(PeerId to, std::string bytes) {
+Result<> MessageQueues::send(PeerId to, MessageBytes bytes) {
   if (bytes.size() > bytes_max_)
     return fail(Errc::invalid_argument,
                 fmt::format("a message of {} bytes exceeds the limit of {} bytes; send it in parts",
@@ -79,7 +79,7 @@ void MessageQueues::close() {
   receive(std::nullopt);
 }
 
-void MessageQueues::restore(PeerId from, std::string bytes) {
+void MessageQueues::restore(PeerId from, MessageBytes bytes) {
   queued_.push_back({.from = from, .bytes = std::move(bytes), .is_restored = true});
 }
 
@@ -121,6 +121,7 @@ Result<> MessageQueues::store(const Arrival& arrival) {
     if (!has_room(incoming.unread_messages, incoming.unread_bytes, size))
       return fail(Errc::corrupt,
                   fmt::format("peer {} sent more messages or bytes than its queue holds", arrival.from));
+    incoming.bytes.reserve(size);
     incoming.size = size;
     ++incoming.unread_messages;
     incoming.unread_bytes += size;
@@ -160,7 +161,7 @@ Result<> MessageQueues::advance() {
 // An empty message has one empty slice.
 Result<> MessageQueues::send_slices(PeerId to, Outgoing& outgoing) {
   while (!outgoing.unsent.empty() && channels_.has_credit(to)) {
-    const std::string& message = outgoing.unsent.front();
+    const MessageBytes& message = outgoing.unsent.front();
     const std::size_t size = std::min(message.size() - outgoing.sent_bytes, channels_.payload_size_to(to));
     const auto buffer = channels_.lease(size);
     if (!buffer && buffer.error().code == Errc::would_block) break;

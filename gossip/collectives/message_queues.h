@@ -17,9 +17,9 @@
 #include <deque>
 #include <map>
 #include <optional>
-#include <string>
 #include <vector>
 
+#include "base/message_bytes.h"
 #include "kernels/vector.h"
 #include "transports/channel.h"
 
@@ -29,7 +29,7 @@ class MessageQueues {
  public:
   struct Message {
     PeerId from = 0;
-    std::string bytes;
+    MessageBytes bytes;
     bool is_restored = false;  // it comes from a checkpoint, so its sender does not count it
   };
 
@@ -52,7 +52,7 @@ class MessageQueues {
 
   // Queues a message for a peer that the transport knows. Errors, after which nothing has been queued:
   // would_block if that peer has too many unread messages; invalid_argument if this one alone is too large.
-  Result<> send(PeerId to, std::string bytes);
+  Result<> send(PeerId to, MessageBytes bytes);
   // Whether receive() would return a message.
   bool has_message(std::optional<PeerId> from) const;
   // Removes and returns the messages of one sender or of all, in the order of their arrival.
@@ -67,7 +67,7 @@ class MessageQueues {
 
   // For checkpoints: the messages that receive() has not taken, and the way to put them back.
   const std::deque<Message>& queued() const { return queued_; }
-  void restore(PeerId from, std::string bytes);
+  void restore(PeerId from, MessageBytes bytes);
 
   // Called by Engine::step(). Fail on protocol violations and device errors, and if a receiver is lost.
   Result<> take(const Request& request);
@@ -78,7 +78,7 @@ class MessageQueues {
 
  private:
   struct Outgoing {
-    std::deque<std::string> unsent;
+    std::deque<MessageBytes> unsent;
     std::size_t sent_bytes = 0;            // of the first unsent message
     std::deque<std::size_t> unread_sizes;  // includes the unsent messages
     std::size_t unread_bytes = 0;
@@ -93,7 +93,7 @@ class MessageQueues {
 
   struct Incoming {
     std::optional<std::size_t> size;  // of the message that is arriving
-    std::string bytes;                // its slices so far
+    MessageBytes bytes;               // its slices so far
     std::size_t unread_messages = 0;  // includes that message
     std::size_t unread_bytes = 0;
     std::uint64_t taken = 0;

@@ -139,6 +139,8 @@ Result<> Transfers::keep_early(const Arrival& arrival, MemoryView slice) {
   if (early.tag != arrival.header.round || early.incarnation != incarnation) {
     GOSSAMER_TRY(check_announced_size(arrival.header.count, "the message of a peer"));
     early = {.tag = arrival.header.round, .incarnation = incarnation, .size = arrival.header.count};
+    early.bytes.reserve(early.size);
+    prefer_huge_pages(early.bytes.data(), early.size);
   }
   const std::size_t kept = early.bytes.size();
   if (slice.size > early.size - kept)

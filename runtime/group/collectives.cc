@@ -328,10 +328,11 @@ void Collectives::receive_into(Engine& engine, PeerId from, Transfers::Tag tag,
   });
 }
 
-Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view bytes,
-                                                                std::span<const PeerId> send_to,
-                                                                std::span<const PeerId> receive_from,
-                                                                bool enlarges_mailboxes, std::size_t slices) {
+Result<std::map<PeerId, MessageBytes>> Collectives::send_receive(const MessagePieces& message,
+                                                                 std::span<const PeerId> send_to,
+                                                                 std::span<const PeerId> receive_from,
+                                                                 bool enlarges_mailboxes,
+                                                                 std::size_t slices) {
   GOSSAMER_TRY(wait_for_view());
   send_receive_id_ = send_receive_id_.next(peers_.is_elastic() ? position_.loop_position() : 0);
   const Transfers::Tag tag = tag_of(send_receive_id_, 1);
@@ -345,10 +346,12 @@ Result<std::map<PeerId, std::string>> Collectives::send_receive(std::string_view
   Transfers& transfers = engine->transfers();
   for (const PeerId peer : neighbours) GOSSAMER_TRY(connect(peer));
   Channels& channels = data_.transport();
-  std::map<PeerId, std::string> received;
+  Transfers::Buffers pieces;
+  for (const std::string_view piece : message) pieces.push_back(view_of(piece));
+  std::map<PeerId, MessageBytes> received;
   Result<> fits;
   for (const PeerId peer : send_to)
-    if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, {view_of(bytes)}, slices);
+    if (is_present(participants, peer)) transfers.send_eagerly(peer, tag, pieces, slices);
   for (const PeerId peer : receive_from)
     if (is_present(participants, peer))
       transfers.receive(peer, tag, [&, peer, &to = received[peer]](std::size_t size) {
@@ -387,12 +390,13 @@ Result<> Collectives::wait_for_transfers(LockedEngine engine, const std::vector<
   Transfers& transfers = engine->transfers();
   const std::uint64_t failures = transfers.failures();
   bool lost = false;
-  Result<> status = wait_.progress(std::move(engine));
-  if (status)
-    status = wait_.for_engine([&](Engine&) {
+  Result<> status = catch_out_of_memory([&]() -> Result<> {
+    GOSSAMER_TRY(wait_.progress(std::move(engine)));
+    return wait_.for_engine([&](Engine&) {
       lost = !peers_.is_elastic() && transfers.failures() > failures;
       return lost || transfers.waiting_for().empty() || give_up();
     });
+  });
   engine = data_.lock();
   for (const PeerId peer : peers) transfers.cancel(peer);
   engine.unlock();
@@ -466,28 +470,28 @@ Result<bool> Collectives::disseminate(const std::vector<PeerId>& ranks, const Tr
   // A peer holds its own value and those of the following peers.
   for (std::size_t held = 1; held < count; held *= radix) {
     if (is_interrupted()) return false;
-    std::vector<PeerId> senders;
+    std::vector<std::pair<PeerId, Transfers::Buffers>> receives;
+    std::vector<std::pair<PeerId, Transfers::Buffers>> sends;
     std::vector<PeerId> partners;
-    LockedEngine engine = data_.lock();
     for (std::size_t distance = held; distance < std::min(count, held * radix); distance += held) {
       const std::size_t length = std::min(held, count - distance);
       if (const auto incoming = cyclic_range(values, self + distance, length); !incoming.empty()) {
-        const PeerId from = ranks[(self + distance) % count];
-        GOSSAMER_TRY(connect(from));
-        receive_into(*engine, from, tag, incoming);
-        senders.push_back(from);
-        partners.push_back(from);
+        partners.push_back(ranks[(self + distance) % count]);
+        receives.emplace_back(partners.back(), incoming);
       }
       if (const auto outgoing = cyclic_range(values, self, length); !outgoing.empty()) {
-        const PeerId to = ranks[(self + count - distance) % count];
-        GOSSAMER_TRY(connect(to));
-        engine->transfers().send(to, tag, outgoing);
-        partners.push_back(to);
+        partners.push_back(ranks[(self + count - distance) % count]);
+        sends.emplace_back(partners.back(), outgoing);
       }
     }
+    // Connecting may fail, and no transfer may outlive its buffers.
+    LockedEngine engine = data_.lock();
+    for (const PeerId peer : partners) GOSSAMER_TRY(connect(peer));
+    for (const auto& [from, incoming] : receives) receive_into(*engine, from, tag, incoming);
+    for (const auto& [to, outgoing] : sends) engine->transfers().send(to, tag, outgoing);
     GOSSAMER_TRY(wait_for_transfers(std::move(engine), partners, is_interrupted));
     engine = data_.lock();
-    for (const PeerId from : senders)
+    for (const auto& [from, incoming] : receives)
       if (engine->transfers().receive_status(from) != Errc::ok) return false;
   }
   if (!position_.has_started()) {  // statistics cover only the traffic of training
@@ -497,8 +501,16 @@ Result<bool> Collectives::disseminate(const std::vector<PeerId>& ranks, const Tr
   return true;
 }
 
-Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes, bool omits_repeats,
-                                                         SmallValues small) {
+Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes) {
+  GOSSAMER_TRY_ASSIGN(const auto values,
+                      all_gather_pieces({bytes}, /*omits_repeats=*/false, SmallValues::uncounted));
+  return std::vector<std::string>(values.begin(), values.end());
+}
+
+// The one copy of this peer's value is part of the result, and is also what it sends.
+Result<std::vector<MessageBytes>> Collectives::all_gather_pieces(const MessagePieces& own_value,
+                                                                 bool omits_repeats, SmallValues small) {
+  MessageBytes bytes = join_pieces(own_value);
   const std::size_t inline_size_max = small == SmallValues::on_data_plane ? 0 : kInlineSizeMax;
   wire::GatheredValues own;
   wire::GatheredValues::Entry& own_entry = *own.add_entries();
@@ -511,13 +523,14 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes,
   if (!table || table->radix() == 1) return malformed_result();
   const auto is_own = [&](const wire::GatheredValues::Entry& entry) { return entry.rank() == peers_.rank(); };
   const auto is_repeated_here = [&](const wire::GatheredValues::Entry& entry) {
-    return entry.rank() < peers_.rank() && entry.size() == bytes.size() && entry.value() == bytes;
+    return entry.rank() < peers_.rank() && entry.size() == bytes.size() &&
+           entry.value() == std::string_view(bytes);
   };
   const bool is_listed = std::ranges::any_of(table->entries(), is_own);
   if (!is_listed && !(omits_repeats && std::ranges::any_of(table->entries(), is_repeated_here)))
     return result_omits_this_peer(peers_.is_elastic());
 
-  std::vector<std::string> gathered(peers_.size());
+  std::vector<MessageBytes> gathered(peers_.size());
   std::vector<PeerId> ranks;
   Transfers::Buffers large_values;  // of `ranks`; empty where the table has the value
   for (const wire::GatheredValues::Entry& entry : table->entries()) {
@@ -527,15 +540,15 @@ Result<std::vector<std::string>> Collectives::all_gather(std::string_view bytes,
     if (peer == peers_.rank() && (entry.size() != own_entry.size() || entry.value() != own_entry.value()))
       return malformed_result();
     ranks.push_back(peer);
-    std::string& value = gathered[peer];
+    MessageBytes& value = gathered[peer];
     if (entry.size() <= inline_size_max) {
       if (entry.value().size() != entry.size()) return malformed_contribution(peer);
-      value = entry.value();
+      value = std::string_view(entry.value());
       large_values.emplace_back();
       continue;
     }
     GOSSAMER_TRY(check_announced_size(entry.size(), fmt::format("the value of peer {}", peer)));
-    if (peer == peers_.rank()) value = bytes;
+    if (peer == peers_.rank()) value.swap(bytes);
     value.resize(entry.size());
     large_values.push_back(view_of(value));
   }

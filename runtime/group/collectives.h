@@ -17,6 +17,7 @@
 #include <vector>
 
 #include "base/message.h"
+#include "base/message_bytes.h"
 #include "gossip/collectives/transfers.h"
 #include "runtime/group/small_values.h"
 #include "runtime/group/wait_loop.h"
@@ -42,8 +43,9 @@ class Collectives {
   // See the Group and ExchangeSession methods of the same names.
   Result<> barrier();
   Result<> broadcast(const Transfers::Buffers& buffers, PeerId root);
-  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false,
-                                              SmallValues small = SmallValues::uncounted);
+  Result<std::vector<std::string>> all_gather(std::string_view bytes);
+  Result<std::vector<MessageBytes>> all_gather_pieces(const MessagePieces& own_value, bool omits_repeats,
+                                                      SmallValues small);
   Result<> average(std::span<const float> input, std::span<float> mean);
   // Like average(), with at most the bytes of an fp32 all-reduce, unless the vector is too small for that to
   // matter. All peers must pass `means`, or none.
@@ -64,15 +66,17 @@ class Collectives {
   // False after speculate() until the next average has ended.
   bool can_speculate() const { return speculated_ <= ring_calls_; }
 
-  // Sends `bytes` to the peers in `send_to`, and returns the bytes of those in `receive_from`. All peers must
-  // make this call, but each waits only for the listed ones. An elastic run skips peers that are absent or
-  // fail. REQUIRES: the ranks are valid, distinct and not this peer's, and the lists of all peers match.
+  // Sends `message` to the peers in `send_to`, and returns those of the ones in `receive_from`. All peers
+  // must make this call, but each waits only for the listed ones. An elastic run skips peers that are absent
+  // or fail. REQUIRES: the ranks are valid, distinct and not this peer's, and the lists of all peers match.
   //
   // With `enlarges_mailboxes`, later messages of the same size take one network trip, whatever the model's
   // size. The message is sent in at least `slices` payloads.
-  Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
-                                                     std::span<const PeerId> receive_from,
-                                                     bool enlarges_mailboxes = false, std::size_t slices = 1);
+  Result<std::map<PeerId, MessageBytes>> send_receive(const MessagePieces& message,
+                                                      std::span<const PeerId> send_to,
+                                                      std::span<const PeerId> receive_from,
+                                                      bool enlarges_mailboxes = false,
+                                                      std::size_t slices = 1);
 
   // Gathers one Protocol Buffers message per rank. Those of absent peers have no fields set.
   template <class Proto>

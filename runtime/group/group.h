@@ -38,6 +38,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/message_bytes.h"
 #include "gossip/view.h"
 #include "runtime/control/control.h"
 #include "runtime/group/data_plane/position.h"
@@ -138,9 +139,11 @@ class Group {
   //
   // With `omits_repeats`, which all peers must pass or none, an entry may also be empty because a lower rank
   // has the same bytes. Where most peers agree, each then receives few entries, however many peers there are.
-  // That requires the default of `small`, which must also be the same on all peers.
-  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false,
-                                              SmallValues small = SmallValues::uncounted);
+  Result<std::vector<std::string>> all_gather(std::string_view bytes, bool omits_repeats = false);
+  // The same for values that may hold tensors. All peers must pass the same `small`, and `omits_repeats`
+  // requires SmallValues::uncounted.
+  Result<std::vector<MessageBytes>> all_gather_pieces(const MessagePieces& value, bool omits_repeats,
+                                                      SmallValues small);
 
   // Holds an Errc::evicted error once a collective has found that this peer was evicted during training, or
   // isolate() has been called. It is never cleared. Such a collective succeeds without the other peers,
@@ -171,13 +174,14 @@ class Group {
   // function that the program called, such as "averaged_model()". An empty name restores the default names.
   void set_caller(std::string name);
 
-  // Sends `bytes` to the peers in `send_to` over the data plane, and returns what those in `receive_from`
+  // Sends `message` to the peers in `send_to` over the data plane, and returns what those in `receive_from`
   // sent. All peers must make each call, but each waits only for those that it lists. Neither list may
   // contain duplicates or this peer. Peer A must have B in `send_to` exactly if B has A in `receive_from`.
   // Otherwise this or a later call, at the latest finish(), fails with invalid_argument.
   // Requires fixed membership. Call it between start() and finish().
-  Result<std::map<PeerId, std::string>> send_receive(std::string_view bytes, std::span<const PeerId> send_to,
-                                                     std::span<const PeerId> receive_from);
+  Result<std::map<PeerId, MessageBytes>> send_receive(const MessagePieces& message,
+                                                      std::span<const PeerId> send_to,
+                                                      std::span<const PeerId> receive_from);
 
   // A collective that measures the latency and throughput of the data plane between all pairs of peers. All
   // peers get the same result, with the link from i to j at [i * size() + j].

@@ -39,17 +39,17 @@ constexpr int kCallsPerDirection = 2 * (kEmptyProbes + kTrialProbesMax + kFullPr
 constexpr std::string_view kLastProbeMessage = "end";  // the probes consist of zeros
 
 Result<> skip_probe_calls(Collectives& collectives, int calls) {
-  for (int call = 0; call < calls; ++call) GOSSAMER_TRY(collectives.send_receive("", {}, {}));
+  for (int call = 0; call < calls; ++call) GOSSAMER_TRY(collectives.send_receive({}, {}, {}));
   return {};
 }
 
 Result<> answer_probes(Collectives& collectives, std::span<const PeerId> partner) {
   int calls_left = kCallsPerDirection;
   while (calls_left > 0) {
-    GOSSAMER_TRY_ASSIGN(const auto probes, collectives.send_receive("", {}, partner));
+    GOSSAMER_TRY_ASSIGN(const auto probes, collectives.send_receive({}, {}, partner));
     --calls_left;
     if (calls_left == 0 || probes.empty() || probes.begin()->second == kLastProbeMessage) break;
-    GOSSAMER_TRY(collectives.send_receive("", partner, {}));
+    GOSSAMER_TRY(collectives.send_receive({}, partner, {}));
     --calls_left;
   }
   return skip_probe_calls(collectives, calls_left);
@@ -64,16 +64,16 @@ Result<std::optional<LinkEstimate>> send_probes(const SessionEnv& env, const Cha
   const auto round_trip = [&](std::size_t bytes) -> Result<double> {
     const std::string probe(answered ? bytes : 0, '\0');
     const Time start = env.clock->now();
-    GOSSAMER_TRY(collectives.send_receive(probe, partner, {}, /*enlarges_mailboxes=*/false,
+    GOSSAMER_TRY(collectives.send_receive({probe}, partner, {}, /*enlarges_mailboxes=*/false,
                                           payloads_per_probe(channels)));
-    GOSSAMER_TRY_ASSIGN(const auto replies, collectives.send_receive("", {}, partner));
+    GOSSAMER_TRY_ASSIGN(const auto replies, collectives.send_receive({}, {}, partner));
     calls_left -= 2;
     if (replies.empty()) answered = false;
     return seconds(env.clock->now() - start);
   };
   const auto first = static_cast<std::size_t>(std::ceil(kFirstBytes / env.size_multiplier));
   GOSSAMER_TRY_ASSIGN(LinkEstimate link, measure_link(round_trip, first, largest_probe(channels)));
-  GOSSAMER_TRY(collectives.send_receive(kLastProbeMessage, partner, {}));
+  GOSSAMER_TRY(collectives.send_receive({kLastProbeMessage}, partner, {}));
   GOSSAMER_TRY(skip_probe_calls(collectives, calls_left - 1));
   if (!answered) return std::optional<LinkEstimate>();
   link.throughput *= env.size_multiplier;

@@ -8,8 +8,6 @@ from torch import Tensor
 
 from .._runtime.errors import ConfigError
 from .communicator import Communicator
-from .forms import receive
-from .serialization import dumps
 from .tensors import CHUNK_SIZE, local
 
 # Smaller tensors are gathered. That has a lower latency than a ring, whose headers would outweigh the values.
@@ -79,9 +77,10 @@ def _reduce_over_peers(comm: Communicator, values: Tensor, reduction: _Reduction
     parts = list(values.tensor_split(peers))
 
     def pass_on(index: int) -> Tensor:
-        with comm.guard():
-            received = comm.group.send_receive(dumps(parts[index % peers]), [successor], [predecessor])
-        part: Tensor = receive(received[predecessor], like=parts[(index - 1) % peers])
+        expected = parts[(index - 1) % peers]
+        part: Tensor = comm.send_receive(parts[index % peers], [successor], [predecessor], expected)[
+            predecessor
+        ]
         return part
 
     # Each part travels around the ring once and collects the values of all peers.

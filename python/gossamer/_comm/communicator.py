@@ -2,7 +2,6 @@
 
 import contextlib
 import functools
-import itertools
 import math
 import os
 import warnings
@@ -22,16 +21,18 @@ from .._core import (
     Worker,
     check_announced_size,
     check_device,
+    join_pieces,
 )
 from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Guard, WorkerHandle, logger
 from .forms import receive
+from .framing import Message, as_tensor
 from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
 from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
-from .serialization import dumps, loads
+from .serialization import dumps, lend, loads
 from .sync_mode import SyncMode
 from .tensors import CHUNK_SIZE, as_bytes, from_bytes, is_sharded, local
 
@@ -374,9 +375,11 @@ class Communicator:
 
         ``sharded`` marks a plain tensor as consisting of local shards.
         """
-        values = local(tensor).to(self.flat.device, torch.float32, copy=True).contiguous()
         sharded = sharded or is_sharded(tensor)
-        if self.node and not sharded:
+        is_overwritten = bool(self.node) and not sharded
+        values = local(tensor).to(self.flat.device, torch.float32, copy=is_overwritten)
+        values = values.resolve_neg().contiguous()
+        if self.node and is_overwritten:
             self.node.average(values)
         mean = self._average_over_peers(values.view(-1))
         if self.node and self.node.elastic and not sharded:  # a node may have failed in only some averages
@@ -449,16 +452,26 @@ class Communicator:
 
     def broadcast(self, value: Any, src: int, like: Tensor | None = None) -> Any:
         """Returns the value of rank ``src``. Another member's must have the form of ``like``, if given."""
-        message = b""
-        if self.rank == src:
-            message = dumps(value)
-        size = torch.tensor(len(message), device="cpu")
-        self.broadcast_tensor(size, src)
-        if self.rank != src:
+        if self.rank == src:  # its one copy of the value is both what it sends and what it returns
+            data = as_tensor(join_pieces(lend(value)))
+            self.broadcast_tensor(torch.tensor(len(data), device="cpu"), src)
+        else:
+            size = torch.tensor(0, device="cpu")
+            self.broadcast_tensor(size, src)
             check_announced_size(int(size), f"the value of rank {src}")
-        data = bytearray(message) or bytearray(int(size))
-        self.broadcast_tensor(torch.frombuffer(data, dtype=torch.uint8), src)
-        return receive(bytes(data), like)
+            # A peer that has the data already is left out, so the traffic would depend on stale memory.
+            data = torch.zeros(int(size), dtype=torch.uint8, device="cpu")
+        self.broadcast_tensor(data, src)
+        return receive(data.numpy(), like)
+
+    def send_receive(
+        self, value: Any, send_to: list[int], receive_from: list[int], like: Tensor | None = None
+    ) -> dict[int, Any]:
+        """Sends a value to some peers, and returns those of others. See ``broadcast()`` for ``like``."""
+        pieces = lend(value) if send_to else []
+        with self.guard():
+            received = self.group.send_receive(pieces, send_to, receive_from)
+        return {rank: receive(message, like) for rank, message in received.items()}
 
     def substitute_broadcast(self, value: Any, src: int) -> Any:
         """Returns the value of the process of this node that has the local rank of ``src``."""
@@ -480,34 +493,32 @@ class Communicator:
     ) -> dict[int, Any]:
         """Returns every process's value, ordered by rank. Absent members of an elastic run are omitted.
 
-        Equal values are one object unless ``copies`` is set, because decoding dominates with many peers.
+        Equal small values are one object unless ``copies`` is set, as decoding dominates with many peers.
         ``omits_repeats`` allows it to leave out the values that a lower rank has too, which is cheaper still.
         A value ``of_script`` counts as traffic however small it is, unlike Gossamer's own bookkeeping.
         """
-        message = dumps(value)
+        pieces = lend(value)
         with self.guard():
             if self.node:
-                by_rank = self._gather_from_nodes(self.node, message, of_script)
+                by_rank = self._gather_from_nodes(self.node, pieces, of_script)
             else:
-                messages = self.group.all_gather(message, omits_repeats, of_script)
-                by_rank = list(itertools.compress(enumerate(messages), messages))
-        decode: Callable[[bytes], Any] = receive
-        if not copies:
-            decode = functools.cache(receive)
-        return {rank: decode(message) for rank, message in by_rank}
+                by_rank = self.group.all_gather(pieces, omits_repeats, of_script)
+        if copies:
+            return {rank: receive(message) for rank, message in by_rank}
+        shared = functools.cache(receive)
+        return {rank: shared(data) if isinstance(data, bytes) else receive(data) for rank, data in by_rank}
 
-    def _gather_from_nodes(self, node: Node, message: bytes, of_script: bool) -> list[tuple[int, bytes]]:
+    def _gather_from_nodes(self, node: Node, pieces: list[Any], of_script: bool) -> list[tuple[int, Message]]:
         """Returns the messages of all processes, with their ranks and ordered by them."""
         # They come from the processes that have this one's local rank.
-        messages = self.group.all_gather(message, of_script=of_script)
+        messages = dict(self.group.all_gather(pieces, of_script=of_script))
         self.group.share_eviction()
         by_local_rank = node.all_gather(messages)
-        by_rank: list[tuple[int, bytes]] = []
+        by_rank: dict[int, Message] = {}
         for index, ranks in enumerate(self.ranks_by_node):
-            of_node = [heard[index] for heard in by_local_rank]
-            if all(of_node):  # a node that fails is absent as a whole
-                by_rank.extend(zip(ranks, of_node))
-        return sorted(by_rank)
+            if all(index in heard for heard in by_local_rank):  # a node that fails is absent as a whole
+                by_rank.update(zip(ranks, (heard[index] for heard in by_local_rank)))
+        return sorted(by_rank.items())
 
     def excluded_ranks(self) -> set[int]:
         """Returns the ranks of the processes that the averaged model leaves out."""

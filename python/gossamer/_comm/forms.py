@@ -18,6 +18,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
 from .._core import has_foreign_members
+from .framing import Message
 from .serialization import MalformedError, PackedTensor, class_path, encode, loads
 from .tensors import is_dense, is_opaque, is_sharded, local, shard_like, sharding_of
 
@@ -176,11 +177,11 @@ def reject_packed(value: Any, name: str) -> None:
             reject_packed(item, name)
 
 
-def receive(message: bytes, like: Tensor | None = None) -> Any:
+def receive(message: Message, like: Tensor | None = None) -> Any:
     """Like ``loads()``, but for a message of another peer, which is foreign in an invited job.
 
     Args:
-        message: The result of that peer's ``dumps()``.
+        message: What that peer has sent.
         like: A tensor whose form a foreign value must have. Without it, any plain value is accepted.
     """
     if not has_foreign_members():

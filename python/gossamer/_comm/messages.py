@@ -7,18 +7,19 @@ receiver checks its form before it builds any tensor.
 from typing import Any
 
 from .._runtime.errors import ConfigError, Error
-from .serialization import MalformedError, dumps, encode, from_json, loads
+from .framing import Message, first_line
+from .serialization import MalformedError, encode, from_json, lend, loads
 
 _PLAIN_DATA = "dense tensors, NumPy arrays, numbers, strings, bytes and None, in lists, tuples and dicts"
 
 
-def pack(value: Any) -> bytes:
-    """Serializes a message. Raises ConfigError unless it is plain data."""
+def pack(value: Any) -> list[Any]:
+    """Returns the pieces of a message. Raises ConfigError unless it is plain data."""
     form_of(value)
-    return dumps(value)
+    return lend(value)
 
 
-def unpack(message: bytes, sender: int, form: Any) -> Any:
+def unpack(message: Message, sender: int, form: Any) -> Any:
     """Reverses ``pack()``. Tensors are returned on the CPU.
 
     Args:
@@ -30,7 +31,7 @@ def unpack(message: bytes, sender: int, form: Any) -> Any:
         Error: The message is malformed, or has another form.
     """
     try:
-        found = _form(from_json(message.partition(b"\n")[0]))
+        found = _form(from_json(first_line(message)))
         if form is None or found == form:
             return loads(message)
     except (Error, ValueError, TypeError) as error:

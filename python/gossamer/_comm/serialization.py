@@ -13,14 +13,14 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import numpy
-import safetensors.torch
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
-from .._core import ErrorCode, check_announced_size, check_json_depth
+from .._core import ErrorCode, check_announced_size, check_json_depth, join_pieces
 from .._runtime.errors import ConfigError, Error, printable
-from .tensors import as_bytes, from_bytes, is_opaque, is_sharded, local
+from .framing import FramedTensors, Message, first_line, frame
+from .tensors import from_bytes, is_opaque, is_sharded, local
 
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
 _MAPPINGS: dict[str, Any] = {
@@ -113,7 +113,9 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
         return ["sparse", str(value.layout), encode([coo.indices(), coo.values(), coo.shape], path, tensors)]
     is_array = isinstance(value, numpy.ndarray) and not isinstance(value, numpy.ma.MaskedArray)
     if is_array and value.dtype.kind in "biufc":
-        return ["ndarray", encode(torch.from_numpy(value.copy()), path, tensors)]
+        # Even a contiguous array may have strides that PyTorch rejects, in its dimensions of length 1.
+        array: Any = numpy.ndarray(value.shape, value.dtype, numpy.require(value, requirements="CWA"))
+        return ["ndarray", encode(torch.from_numpy(array), path, tensors)]
     if isinstance(value, bytes):
         return ["bytes", base64.b64encode(value).decode()]
     if isinstance(value, torch.dtype):
@@ -279,28 +281,30 @@ def check_counts(*counts: Any) -> None:
         raise MalformedError(f"the loaded state is corrupt: it has the counts {counts!r:.80}")
 
 
-def dumps(value: Any) -> bytes:
-    """Serializes a value for a collective."""
+def lend(value: Any) -> list[Any]:
+    """Serializes a value for one call of the runtime, without copying its tensors. See ``frame()``."""
     tensors: dict[str, Tensor] = {}
-    header = to_json(encode(value, "value", tensors))
-    data = {name: as_bytes(tensor).to("cpu", copy=True) for name, tensor in tensors.items() if tensor.numel()}
-    message = header + b"\n"  # JSON escapes any other line break
-    if data:
-        message += safetensors.torch.save(data)
-    return message
+    return frame(to_json(encode(value, "value", tensors)), tensors)
 
 
-def loads(message: bytes, is_foreign: bool = False) -> Any:
-    """Reverses ``dumps()``. Tensors are returned on the CPU. See ``Decoder`` for the flag and the errors."""
-    header, _, data = message.partition(b"\n")
-    tensors = {}
-    if data:
-        with _rejecting_malformed():
-            tensors = safetensors.torch.load(data)
-    return Decoder(lambda name: tensors[name].clone(), is_foreign).decode(from_json(header), {})
+def dumps(value: Any) -> bytes:
+    """Returns the message of ``lend()`` in one piece."""
+    return bytes(join_pieces(lend(value)))
+
+
+def loads(message: Message, is_foreign: bool = False) -> Any:
+    """Reverses ``lend()`` and ``dumps()``. See ``Decoder`` for the flag and the errors.
+
+    Tensors are returned on the CPU. The large ones of a message that is an array take over its memory.
+    """
+    line = first_line(message)
+    node = from_json(line)
+    with _rejecting_malformed():
+        tensors = FramedTensors(message, line)
+    return Decoder(tensors.read, is_foreign).decode(node, {})
 
 
 def deep_copy(value: Any) -> Any:
     """Like ``copy.deepcopy()``, but also copies tensor subclasses that lack ``clone()``, to the CPU."""
     opaque = [leaf for leaf in tree_leaves(value) if isinstance(leaf, Tensor) and is_opaque(leaf)]
-    return copy.deepcopy(value, {id(tensor): loads(dumps(tensor)) for tensor in opaque})
+    return copy.deepcopy(value, {id(tensor): loads(join_pieces(lend(tensor))) for tensor in opaque})

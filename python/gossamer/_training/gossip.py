@@ -20,11 +20,10 @@ from .._checks.all_checks import Checks
 from .._comm import messages
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
-from .._comm.forms import receive
 from .._comm.hosts import is_launched_as_node, shares_rank_with_siblings
 from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
-from .._comm.serialization import deep_copy, dumps, encode
+from .._comm.serialization import deep_copy, encode
 from .._comm.tensors import float_chunks, is_sharded
 from .._core import ErrorCode, Options, ScriptApi, StateSource
 from .._optim.copies import WeightCopies
@@ -881,17 +880,9 @@ class Gossip:
         targets = sources = self._check_peers(send_to, "neighbours")
         if receive_from is not None:
             sources = self._check_peers(receive_from, "neighbours")
-        message = b""
-        if targets:
-            message = dumps(value)
-        with self._comm.guard():
-            received = self._comm.group.send_receive(message, targets, sources)
+        received = self._comm.send_receive(value, targets, sources)
         self._step.script_exchanged()
-        device = self._comm.flat.device
-        return {
-            rank: tree_map_only(Tensor, lambda t: t.to(device), receive(data))
-            for rank, data in received.items()
-        }
+        return _move_tensors(received, self._comm.flat.device)
 
     def send(self, value: Any, to: int) -> None:
         """Sends a copy of a value to one peer, without waiting for it. Requires ``algorithm="custom"``.
@@ -912,10 +903,10 @@ class Gossip:
         """
         self._reject_nodes("send()")
         (to,) = self._check_peers([to], "receivers")
-        message = messages.pack(value)
+        pieces = messages.pack(value)
         with self._comm.guard():
             try:
-                self._comm.exchange.send(to, message)
+                self._comm.exchange.send(to, pieces)
             except Error as error:
                 if error.code == ErrorCode.WOULD_BLOCK:
                     raise QueueFullError(*error.args) from None
@@ -961,8 +952,7 @@ class Gossip:
             values = [(sender, messages.unpack(data, sender, form)) for sender, data in arrived]
         if values:
             self._step.script_exchanged()
-        device = self._comm.flat.device
-        return [(sender, tree_map_only(Tensor, lambda t: t.to(device), value)) for sender, value in values]
+        return _move_tensors(values, self._comm.flat.device)
 
     def time(self) -> float:
         """Returns the seconds for which this peer has trained. In ``simulate()``, they are virtual.
@@ -1424,6 +1414,14 @@ def _list_optimizers(given: Any) -> list[Optimizer]:
         if item is not None:
             optimizers += unwrap_optimizers(item)
     return optimizers
+
+
+def _move_tensors(received: _R, device: torch.device) -> _R:
+    """Moves the tensors in received values from the CPU to a device."""
+    if device.type == "cpu":
+        return received
+    moved: _R = tree_map_only(Tensor, lambda tensor: tensor.to(device), received)
+    return moved
 
 
 def _to_device_of(reference: Any, value: Any) -> Any:

@@ -23,7 +23,7 @@ Result<> ScriptMessages::check_call(std::string_view call, std::optional<PeerId>
   return {};
 }
 
-Result<> ScriptMessages::send(PeerId to, std::string bytes) {
+Result<> ScriptMessages::send(PeerId to, MessageBytes bytes) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_call("send()", to));
   GOSSAMER_TRY(peers_.poll());
@@ -86,8 +86,8 @@ Result<> ScriptMessages::load(MessageQueues& queues, std::size_t peers, const St
   GOSSAMER_TRY_ASSIGN(const auto list, from.message<stored::QueuedMessages>("messages"));
   for (int i = 0; i < list.senders_size(); ++i) {
     if (list.senders(i) >= peers) return from.invalid("messages");
-    GOSSAMER_TRY_ASSIGN(std::string bytes, from.scope("message", i).text("bytes"));
-    queues.restore(list.senders(i), std::move(bytes));
+    GOSSAMER_TRY_ASSIGN(const std::string bytes, from.scope("message", i).text("bytes"));
+    queues.restore(list.senders(i), MessageBytes(bytes));
   }
   return {};
 }

@@ -9,7 +9,7 @@
 
 #include <optional>
 #include <set>
-#include <string>
+#include <string_view>
 #include <vector>
 
 #include "base/state_archive.h"
@@ -29,7 +29,7 @@ class ScriptMessages {
   // peer, and the session is between start() and finish(). The session then remains usable.
 
   // Queues a message without blocking. Also fails as MessageQueues::send() does.
-  Result<> send(PeerId to, std::string bytes);
+  Result<> send(PeerId to, MessageBytes bytes);
   // Removes and returns the messages that have arrived from one peer, or from any. If there are none, waits
   // until one arrives, `timeout` has passed, or all such senders have finished. No timeout means no limit.
   Result<std::vector<MessageQueues::Message>> receive(std::optional<PeerId> from,

@@ -374,7 +374,7 @@ def test_receiver_decides_the_form(value):
 def test_malformed_message_names_its_sender(message):
     def script(gossip):
         if gossip.rank == 1:
-            return gossip._comm.exchange.send(0, message)
+            return gossip._comm.exchange.send(0, [message])
         gossip.receive(math.inf)
 
     with raises("peer 1 sent an invalid message"):

@@ -1,0 +1,112 @@
+"""Lays out a message so that neither its sender nor its receiver has to copy a large tensor.
+
+A message begins with a line of JSON. If it has tensors, there follow the length of a table as 8 bytes, that
+table as JSON, and the tensors' bytes. The table gives each tensor's ``data_offsets``. This is the layout of
+safetensors, except that it has gaps for alignment. Checkpoints contain messages, so it must stay readable.
+"""
+
+import json
+import re
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+import numpy
+import torch
+from torch import Tensor
+from torch.utils.dlpack import to_dlpack
+
+from .._core import check_json_depth
+from .tensors import as_bytes
+
+# The runtime returns a large message as an aligned array, which owns its memory.
+Message: TypeAlias = bytes | numpy.ndarray[Any, numpy.dtype[numpy.uint8]]
+
+# A smaller tensor is copied out of its message, whose whole memory it would otherwise keep alive.
+_LARGE_TENSOR_BYTES = 64 << 10
+# That of PyTorch's allocator. The rounding of some kernels depends on it.
+_ALIGNMENT = 64
+_LENGTH_BYTES = 8
+_LINE_END = re.compile(b"\n")  # JSON escapes any other line break
+
+
+def frame(line: bytes, tensors: Mapping[str, Tensor]) -> list[Any]:
+    """Returns the pieces of a message, for one call of the runtime.
+
+    They share the memory of the tensors that are contiguous and on the CPU.
+    """
+    pieces: list[Any] = []
+    table, size = {}, 0
+    for name, tensor in tensors.items():
+        data = as_bytes(tensor).cpu()
+        length = data.numel()
+        if length >= _LARGE_TENSOR_BYTES and size % _ALIGNMENT:
+            pieces.append(bytes(-size % _ALIGNMENT))
+            size += len(pieces[-1])
+        if length:
+            pieces.append(to_dlpack(data))  # unlike numpy(), it leaves the tensor's storage resizable
+            table[name] = {"data_offsets": (size, size + length)}
+            size += length
+    if not table:
+        return [line + b"\n"]
+    text = json.dumps(table, separators=(",", ":")).encode()
+    if size >= _LARGE_TENSOR_BYTES:
+        text += b" " * (-(len(line) + 1 + _LENGTH_BYTES + len(text)) % _ALIGNMENT)
+    return [b"%b\n%b%b" % (line, len(text).to_bytes(_LENGTH_BYTES, "little"), text), *pieces]
+
+
+def first_line(message: Message) -> bytes:
+    view = memoryview(message)
+    end = _LINE_END.search(view)
+    return bytes(view[: end.start() if end else None])
+
+
+def as_tensor(message: Message) -> Tensor:
+    """Returns the bytes of a message that is not empty. Copies them only if they are not an array."""
+    if isinstance(message, bytes):
+        return torch.frombuffer(bytearray(message), dtype=torch.uint8)
+    return torch.from_numpy(message)
+
+
+class FramedTensors:
+    """The tensors of a message, which may be hostile. Each has a storage of its own.
+
+    Args:
+        message: The message. Large tensors keep using its memory, so it may be read only once.
+        line: Its ``first_line()``.
+
+    Raises:
+        Exception: The message is malformed.
+    """
+
+    def __init__(self, message: Message, line: bytes) -> None:
+        self._ranges: dict[str, tuple[int, int]] = {}
+        table_start = len(line) + 1 + _LENGTH_BYTES
+        if len(message) <= len(line) + 1:
+            return
+        start = table_start + int.from_bytes(message[len(line) + 1 : table_start], "little")
+        text = bytes(message[table_start:start])
+        check_json_depth(text)
+        for name, entry in json.loads(text.decode()).items():
+            first, last = entry["data_offsets"]
+            self._ranges[name] = start + first, start + last
+        end = start
+        for first, last in sorted(self._ranges.values()):
+            if not end <= first < last:
+                raise ValueError("its tensors overlap")
+            end = last
+        if end != len(message):
+            raise ValueError(f"it has {len(message)} bytes instead of {end}")
+        self._message = message
+        self._bytes = as_tensor(message)
+
+    def read(self, name: str) -> Tensor:
+        """Returns the bytes of a tensor."""
+        first, last = self._ranges[name]
+        data = self._bytes[first:last]
+        if (
+            last - first < _LARGE_TENSOR_BYTES
+            or isinstance(self._message, bytes)
+            or data.data_ptr() % _ALIGNMENT
+        ):
+            return data.clone()
+        return torch.from_numpy(self._message[first:last])

@@ -69,7 +69,7 @@ Finding find_ucx(const TransportBackend& backend) {
             .state = State::missing,
             .detail = std::string(backend.summary),
             .remedy = path.error().message};
-  const auto [transports, has_verbs] = ucx_resources();
+  const auto [transports, has_verbs, verbs_error] = ucx_resources();
   const bool supports_cuda = ucx_supports_cuda();
   Finding finding{
       .name = std::string(backend.title),
@@ -82,6 +82,7 @@ Finding find_ucx(const TransportBackend& backend) {
     finding.remedy =
         "for direct GPU transfers, install a UCX with CUDA support (`conda install -c conda-forge ucx`) and "
         "add its directory to LD_LIBRARY_PATH";
+  if (!verbs_error.empty()) finding.items.push_back("the InfiniBand module cannot be loaded: " + verbs_error);
   const bool reaches_others = std::any_of(transports.begin(), transports.end(),
                                           [](const std::string& name) { return !name.starts_with("self"); });
   if (!reaches_others) {

@@ -9,7 +9,9 @@
 #include "kernels/cuda/cuda.h"
 #include "python/python_worker.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/placement.h"
 #include "runtime/worker/jobs/host_discovery.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer {
 namespace {
@@ -59,6 +61,8 @@ void bind_options(nb::module_& module) {
   nb::enum_<ScriptApi>(module, "ScriptApi", "The front end, which determines the supported settings.")
       .value("PYTORCH", ScriptApi::pytorch)
       .value("NUMPY", ScriptApi::numpy);
+  module.def("load_rdma_libraries", &load_rdma_libraries,
+             "Loads UCX's libraries before NCCL can load older ones, if this host has adapters for them.");
   nb::class_<Options>(module, "Options", "The arguments for joining a run. See runtime/worker/jobs/script.h.")
       .def(nb::init<>())
       .def_rw("api", &Options::api)
@@ -101,6 +105,13 @@ void bind_options(nb::module_& module) {
              return call_runtime([&] { return load_launch_settings(options); }).membership.mode ==
                     MembershipMode::elastic;
            })
+      .def(
+          "peers_on_this_host",
+          [](const Options& options) {
+            const RunConfig settings = call_runtime([&] { return load_launch_settings(options); });
+            return peers_on_this_host(settings.topology.members, process_environment());
+          },
+          "Returns the ranks that the topology places on this host.")
       .def(
           "discover_hosts",
           [](Options& options, std::size_t parameters, std::size_t world_size, const nb::bytes& message) {

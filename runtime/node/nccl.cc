@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include "base/dynamic_library.h"
+#include "transports/factory/transports.h"
 
 namespace gossamer::nccl {
 namespace {
@@ -13,6 +14,7 @@ constexpr const char* kRemedy =
 }  // namespace
 
 Result<Library> open(const char* name) {
+  load_rdma_libraries();
   // Reuses the copy that PyTorch may have loaded. A second one would start its own threads and buffers.
   auto library = DynamicLibrary::open({name});
   if (!library)

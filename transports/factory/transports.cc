@@ -88,6 +88,12 @@ std::vector<std::string> rdma_backends() {
   return names;
 }
 
+void load_rdma_libraries() {
+  std::error_code error;
+  const bool has_adapters = !std::filesystem::is_empty(kRdmaSysfs, error) && !error;
+  if (has_adapters && rdma_backends().front() == "ucx") load_ucx_plugins();
+}
+
 Result<std::unique_ptr<Fabric>> make_fabric(const FabricOptions& options) {
   if (const TransportBackend* backend = find_transport_backend(options.backend))
     return backend->make(options);

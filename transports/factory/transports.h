@@ -58,6 +58,10 @@ const TransportBackend* find_transport_backend(std::string_view name);
 // Returns the names of the backends that can use RDMA, with the best one for this host first.
 std::vector<std::string> rdma_backends();
 
+// Call it before creating an NCCL communicator. NCCL takes any libibverbs, which may be too old for UCX, and
+// a process can have only one. Does nothing unless this host has adapters for which UCX is the best backend.
+void load_rdma_libraries();
+
 // Errors: invalid_argument for an unknown backend; unsupported if the build or the host lacks it.
 Result<std::unique_ptr<Fabric>> make_fabric(const FabricOptions& options);
 

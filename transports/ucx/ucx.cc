@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <filesystem>
+#include <optional>
 #include <string_view>
 #include <utility>
 #include <vector>
@@ -33,6 +34,14 @@ void add_transports(uct_component_h component, const char* domain, std::set<std:
   api().uct_md_close(md);
 }
 
+// UCX silently skips a plugin that lacks one of its libraries, so only another attempt shows the cause.
+// Returns no value if the plugin is not installed.
+std::optional<Result<DynamicLibrary>> open_plugin(std::string_view name) {
+  const auto file = std::filesystem::path(*load_ucx()).parent_path() / "ucx" / name;
+  if (std::error_code error; !std::filesystem::exists(file, error)) return std::nullopt;
+  return DynamicLibrary::open({file.string()});
+}
+
 bool supports_cuda(ucp_context_h context) {
   return (memory_types(context) & UCS_BIT(UCS_MEMORY_TYPE_CUDA)) != 0;
 }
@@ -52,13 +61,10 @@ std::string explain_missing_cuda(ucp_context_h context, const std::string& tls) 
   if (ucx_supports_cuda("all"))
     return what + " with transports '" + tls +
            "' (allow cuda_copy and cuda_ipc in transport.ucx_tls or UCX_TLS)";
-  // UCX silently skips a module that lacks one of its libraries.
-  const auto module = std::filesystem::path(*load_ucx()).parent_path() / "ucx" / "libuct_cuda.so.0";
-  if (std::error_code error; std::filesystem::exists(module, error)) {
-    const auto loaded = DynamicLibrary::open({module.string()});
-    if (loaded)
+  if (const auto loaded = open_plugin("libuct_cuda.so.0")) {
+    if (*loaded)
       return what + " on this host (its CUDA module finds no GPU; check nvidia-smi and UCX_MODULES)";
-    return what + " on this host (its CUDA module cannot be loaded: " + loaded.error().message +
+    return what + " on this host (its CUDA module cannot be loaded: " + loaded->error().message +
            "; add the directory of that library to LD_LIBRARY_PATH)";
   }
   return what +
@@ -115,7 +121,17 @@ UcxResources ucx_resources() {
       ucx::add_transports(components[i], domain.md_name, &resources.transports);
   }
   ucx::api().uct_release_component_list(components);
+  if (resources.has_verbs) return resources;
+  if (const auto loaded = ucx::open_plugin("libuct_ib.so.0"); loaded && !*loaded)
+    resources.verbs_error = loaded->error().message;
   return resources;
+}
+
+void load_ucx_plugins() {
+  uct_component_h* components = nullptr;
+  unsigned count = 0;
+  if (load_ucx() && ucx::api().uct_query_components(&components, &count) == UCS_OK)
+    ucx::api().uct_release_component_list(components);
 }
 
 bool ucx_supports_cuda(const std::string& tls) {

@@ -66,8 +66,8 @@ struct UcxOptions {
 };
 
 // Loads UCX once per process and returns the library's path. The other functions in this file call it
-// implicitly. Uses the first of these locations that has UCX 1.13 or newer:
-// 1. the dynamic loader's search path, including LD_LIBRARY_PATH;
+// implicitly. Uses the UCX on LD_LIBRARY_PATH, or else the first of these locations with UCX 1.13 or newer:
+// 1. the dynamic loader's search path;
 // 2. $CONDA_PREFIX/lib;
 // 3. the PyPI package libucx-cu12 next to the gossamer package. It is last because it lacks InfiniBand.
 // Errors: unsupported, with installation instructions.
@@ -84,10 +84,14 @@ std::string ucx_version();
 struct UcxResources {
   std::set<std::string> transports;  // with their devices, such as "tcp (eth0)"
   bool has_verbs = false;            // the InfiniBand and RoCE plugin is loaded
+  std::string verbs_error = {};      // the loader's message, if that plugin is installed but cannot be loaded
 };
 
 // What UCX can use on this host, regardless of UCX_TLS and UCX_NET_DEVICES. Empty if UCX is unavailable.
 UcxResources ucx_resources();
+
+// Loads UCX with its plugins and their libraries, if it is available, but opens no device.
+void load_ucx_plugins();
 
 // True if UCX supports CUDA memory on this host, which requires a driver. See UcxOptions for `tls`.
 bool ucx_supports_cuda(const std::string& tls = {});

@@ -16,6 +16,8 @@ std::string ucx_version() { return {}; }
 
 UcxResources ucx_resources() { return {}; }
 
+void load_ucx_plugins() {}
+
 bool ucx_supports_cuda(const std::string&) { return false; }
 
 }  // namespace gossamer

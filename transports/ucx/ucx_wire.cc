@@ -240,6 +240,12 @@ std::string explain_missing_rdma(const UcxResources& resources, std::string_view
         "UCX is restricted to transports '{}' on devices '{}'; check transport.ucx_tls, transport.interface, "
         "UCX_TLS and UCX_NET_DEVICES",
         tls, devices);
+  if (!resources.verbs_error.empty())
+    return fmt::format(
+        "the UCX at {} cannot load its InfiniBand module ({}); put the directory of the rdma-core for which "
+        "it "
+        "was built first on LD_LIBRARY_PATH",
+        library, resources.verbs_error);
   if (!resources.has_verbs)
     return fmt::format(
         "the UCX at {} has no InfiniBand (verbs) support; install rdma-core and a UCX from your "

@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .._core import Group, HostProcess, Options, has_foreign_members
+from .._core import Group, HostProcess, Options, has_foreign_members, load_rdma_libraries
 from .local_group import NodeCollectives
 from .node import COLLECTIVE_TIMEOUT, NodeAssignment, has_process_group, host_identity
 from .parameters import trainable_parameters
@@ -151,6 +151,7 @@ def _connect_gloo(store: dist.Store, local_rank: int, size: int) -> Any:
 
 
 def _connect_nccl(store: dist.Store, local_rank: int, size: int, device: torch.device) -> Any:
+    load_rdma_libraries()
     nccl: Any = dist.ProcessGroupNCCL
     options = nccl.Options()
     options._timeout = COLLECTIVE_TIMEOUT

@@ -4,9 +4,11 @@ tests/cluster/gpu_pages_test.py runs the real launchers.
 """
 
 import os
+from pathlib import Path
 
 import pytest
 import torch
+import torch.distributed as dist
 
 import gossamer
 from gossamer._framework.launcher import export_torchrun_variables
@@ -79,6 +81,60 @@ def test_selects_the_gpu_of_the_local_rank(host, launcher, gpus, expected):
 def test_process_without_a_launcher_takes_the_first_gpu(host):
     host({}, 8)
     assert gossamer.local_device("cuda") == torch.device("cuda:0")
+
+
+def record_device(index):
+    Path(f"device-{index}").write_text(str(gossamer.local_device()))
+
+
+@pytest.mark.parametrize(
+    "parent",
+    [{}, SRUN | ONE_TASK_PER_NODE, TORCHRUN | {"LOCAL_RANK": "0", "LOCAL_WORLD_SIZE": "1"}],
+    ids=["alone", "srun", "torchrun"],
+)
+def test_spawned_ranks_get_their_own_gpus(host, parent, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    host(parent, 8)
+    torch.multiprocessing.start_processes(record_device, nprocs=3, start_method="fork")
+    assert [Path(f"device-{index}").read_text() for index in range(3)] == ["cuda:0", "cuda:1", "cuda:2"]
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [({}, 5), (SRUN | ONE_TASK_PER_NODE, 5), (SRUN, 3), (TORCHRUN, 3)],
+    ids=["alone", "one task per node", "srun", "torchrun"],
+)
+def test_rank_of_the_process_group_counts_if_no_launcher_has_started_it(
+    host, variables, expected, monkeypatch
+):
+    host(variables, 8)
+    for name, value in {"is_initialized": True, "get_rank": 13, "get_world_size": 16}.items():
+        monkeypatch.setattr(dist, name, lambda value=value: value)
+    assert gossamer.local_device() == torch.device("cuda", expected)
+
+
+@pytest.mark.parametrize(
+    ("variables", "listed_gpus"),
+    [
+        ({"SLURM_GPUS_ON_NODE": "8"}, 0),
+        ({"SLURM_STEP_GPUS": "0"}, 0),
+        ({"SLURM_JOB_GPUS": "0,1"}, 0),
+        ({}, 8),
+    ],
+)
+def test_gpus_that_pytorch_cannot_use_are_an_error(host, variables, listed_gpus, monkeypatch):
+    def initialize():
+        raise RuntimeError("the NVIDIA driver is too old")
+
+    host(SRUN | variables, listed_gpus)
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
+    monkeypatch.setattr(torch.cuda, "init", initialize)
+    with pytest.raises(gossamer.ConfigError, match="has GPUs, but PyTorch.*driver is too old"):
+        gossamer.local_device()
+    assert gossamer.local_device("cpu") == torch.device("cpu")
+    os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    assert gossamer.local_device() == torch.device("cpu")
 
 
 def test_cpu(host):

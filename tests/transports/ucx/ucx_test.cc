@@ -274,6 +274,9 @@ TEST(Ucx, ExplainsMissingRdma) {
     return ucx::explain_missing_rdma(resources, "/lib/libucp.so.0", "tcp,self", "eth0").starts_with(expected);
   };
   EXPECT_TRUE(explains({{"tcp (eth0)"}, false}, "the UCX at /lib/libucp.so.0 has no InfiniBand"));
+  EXPECT_TRUE(
+      explains({{"tcp (eth0)"}, false, "IBVERBS_1.16 not found"},
+               "the UCX at /lib/libucp.so.0 cannot load its InfiniBand module (IBVERBS_1.16 not found)"));
   EXPECT_TRUE(explains({{"tcp (ib0)", "tcp (cloud_0)"}, true}, "UCX cannot open any RDMA device"));
   EXPECT_TRUE(explains({{"tcp (eth0)", "rc_mlx5 (mlx5_0:1)"}, true},
                        "UCX is restricted to transports 'tcp,self' on devices 'eth0'"));

@@ -138,6 +138,15 @@ std::vector<PeerId> read_peers(const YamlValue& value, const std::vector<PeerSpe
   return peers;
 }
 
+// A launcher may number its tasks in any order, so a graph for these switches must say where each peer runs.
+std::vector<PeerSpec> peers_below(const std::vector<SlurmSwitch>& switches, std::size_t count) {
+  std::vector<PeerSpec> peers(count);
+  for (const SlurmSwitch& entry : switches)
+    for (std::size_t i = 0; i < entry.hosts.size(); ++i)
+      peers[entry.peers[i]] = {.name = default_peer_name(entry.peers[i]), .host = entry.hosts[i]};
+  return peers;
+}
+
 // Fills in racks and pods from the `slurm` section.
 void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions& network) {
   const YamlValue file = map.require("file");
@@ -169,6 +178,7 @@ void read_slurm(const YamlMap& map, const std::string& directory, NetworkOptions
     std::vector<RackOptions>& level = entry.level == 0 ? network.racks : network.pods;
     level.push_back({entry.peers, uplinks[entry.level], latency});
   }
+  network.members = peers_below(*switches, network.peers);
 }
 
 // Reads the size of the emulated model and the time of a step.

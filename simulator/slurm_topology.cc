@@ -325,6 +325,10 @@ Result<std::vector<SlurmSwitch>> parse_slurm_topology(std::string_view text, con
   if (!entries[0].block && std::ranges::none_of(switches, connects_all))
     return invalid_at(
         origin, "the nodes have no switch in common; select nodes of one fabric, or add a top-level switch");
+  for (SlurmSwitch& each : switches) {
+    if (each.level > 0) break;
+    for (const PeerId peer : each.peers) each.hosts.push_back(selected[peer / peers_per_node]);
+  }
   return switches;
 }
 

@@ -14,8 +14,9 @@
 namespace gossamer::sim {
 
 struct SlurmSwitch {
-  std::size_t level = 0;      // 0 for a leaf switch or a block
-  std::vector<PeerId> peers;  // sorted ranks below this switch
+  std::size_t level = 0;                // 0 for a leaf switch or a block
+  std::vector<PeerId> peers;            // sorted ranks below this switch
+  std::vector<std::string> hosts = {};  // of a leaf: the node of each of `peers`
 };
 
 // Returns the switches above `nodes`, sorted by level. `nodes` is a Slurm host list in rank order; if it is

@@ -118,6 +118,9 @@ TEST_F(SlurmNetwork, AssignsRanksInNodeListOrder) {
   ASSERT_EQ(network->racks.size(), 2u);
   EXPECT_EQ(network->racks[0].peers, (std::vector<PeerId>{2, 3}));
   EXPECT_EQ(network->racks[1].peers, (std::vector<PeerId>{0, 1, 4, 5}));
+  std::vector<std::string> hosts;
+  for (const PeerSpec& peer : network->members) hosts.push_back(peer.host);
+  EXPECT_EQ(hosts, (std::vector<std::string>{"n04", "n04", "n02", "n02", "n03", "n03"}));
   for (const std::size_t peers : {5, 6, 7}) EXPECT_EQ(validate(*network, {}, peers).has_value(), peers == 6);
 }
 

@@ -2,7 +2,7 @@
 
 The processes of a node hold the same model, or shards of it. Each exchanges one slice with the processes that
 have the same local rank on the other nodes. torch.distributed may span the whole job, or only one node. See
-docs/reference/gpu.md and docs/guides/large-models.md. runtime/coordination/node_membership.h explains
+docs/reference/clusters.md and docs/guides/large-models.md. runtime/coordination/node_membership.h explains
 how a node enters an elastic run.
 """
 
@@ -25,15 +25,27 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from .._core import Group, NodeListeners, Options, Reporter, Worker, launch_info, slice_size, store_address
+from .._core import (
+    Group,
+    NodeListeners,
+    Options,
+    Reporter,
+    Worker,
+    launch_info,
+    load_rdma_libraries,
+    slice_size,
+    store_address,
+)
 from .._runtime import torch_ports
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
 from .local_group import NodeCollectives, SiblingWatch, machine_identity
 from .parameters import trainable_parameters
+from .placement import copy_model, order_by_host
+from .segment_gather import SegmentGather
 from .shards import ShardMap
-from .tensors import CHUNK_SIZE, is_sharded, slice_segments
+from .tensors import is_sharded, slice_segments
 
 Layout = list[tuple[str, tuple[int, ...]]]
 
@@ -64,6 +76,8 @@ def node_group(local_world_size: int | None = None) -> dist.ProcessGroup:
     reject_in_simulation("a node group", "simulate each node as one peer")
     with contextlib.ExitStack() as context:
         backend = options = None
+        if torch.cuda.is_available():
+            load_rdma_libraries()
         if not dist.is_initialized():
             backend = _init_process_group()
             options = context.enter_context(_connect_on_first_use())
@@ -360,8 +374,10 @@ class Node:
         self._nccl_obstacle = assignment.nccl_obstacle
         self.local_rank, self.size = self.group.rank, self.group.size
         self.node_rank = self.ranks_by_node.index(self.group.ranks)
+        self._model = model
         self._hooks = contextlib.ExitStack()
         self._watch: SiblingWatch | None = None
+        self._model_gather: tuple[list[Tensor], SegmentGather] | None = None
         self.elastic = False
 
         self._check_wrappers(model)
@@ -423,6 +439,8 @@ class Node:
     def configure(self, options: Options, port: int) -> None:
         """Collective: describes the node in ``options``. ``port`` is a free port on this host."""
         self.elastic = options.is_elastic()
+        if len(self.ranks_by_node) > 1 and not self._rendezvous:
+            self._follow_topology(options)
         if self.elastic:
             rendezvous = ""
             self._place_in_elastic_run(options, port)
@@ -443,6 +461,16 @@ class Node:
             rendezvous=rendezvous,
         )
 
+    def _follow_topology(self, options: Options) -> None:
+        """Collective: numbers the nodes as the topology does, if it names their hosts."""
+        nodes = self.ranks_by_node
+        self.ranks_by_node = _reduce(
+            options.peers_on_this_host(), lambda places: order_by_host(nodes, places)
+        )
+        self.node_rank = self.ranks_by_node.index(self.group.ranks)
+        if options.init_sync:  # the run starts from the model of node 0, which has to be that of rank 0
+            copy_model(self._model, nodes[0][self.local_rank], self.ranks_by_node[0][self.local_rank])
+
     def _place_in_elastic_run(self, options: Options, port: int) -> None:
         """Only the leaders use the job's rendezvous. The runtime finds those of the other local ranks."""
         ranks = set(self.all_gather(os.environ.get("GOSSAMER_RANK")))
@@ -450,7 +478,7 @@ class Node:
         if has_one_rank and len(self.ranks_by_node) == 1:
             return  # the environment places the node in the run, even if the run starts with only this node
         job_address = os.environ.get("GOSSAMER_RENDEZVOUS")  # where a replacement looks for the run
-        rendezvous = job_address or self._rendezvous or share_address(port, 0)
+        rendezvous = job_address or self._rendezvous or share_address(port, self.ranks_by_node[0][0])
         options.set_launch(self.node_rank, len(self.ranks_by_node), rendezvous)
 
     def _find_other_nodes(self, options: Options, port: int) -> str:
@@ -599,36 +627,23 @@ class Node:
                 self.confirm()
             self.shards.copy_from_owners(vector)
         elif len(vector) > 1:
-            self._gather_segments(vector, after_barrier)
+            self._plan_gather(vector).run(after_barrier)
         else:
             # The array was allocated with padding, so that all slices have the same length.
             padded = vector[0].as_strided((self.padded_size(len(vector[0])),), (1,))
             self.group.gather_in_place(padded, after_barrier)
 
-    def _gather_segments(self, vector: list[Tensor], after_barrier: bool) -> None:
-        """Gathers through a buffer of at most 256 MiB, in 16-bit words, so that no value is converted."""
-        slices = []
-        for owner in range(self.size):
-            slices.append([part.view(torch.int16) for part in self.slice(vector, owner)])
-        longest = max(sum(map(len, parts)) for parts in slices)
-        # Up to 8 calls keep the buffer small, unless that would make them too short to be efficient.
-        width = max(math.ceil(longest / 8), 2 * CHUNK_SIZE // self.size)
-        width = min(width, longest, 32 * CHUNK_SIZE // self.size)
-        buffer = vector[0].new_empty(self.size, width, dtype=torch.int16)
-        for start in range(0, longest, width):
-            received: list[Tensor] = []
-            targets: list[Tensor] = []
-            for owner, row in enumerate(buffer):
-                parts = slice_segments(slices[owner], start, start + width)
-                sizes = list(map(len, parts))
-                if owner != self.local_rank:
-                    received += row[: sum(sizes)].split(sizes)
-                    targets += parts
-                elif parts:
-                    torch.cat(parts, out=row[: sum(sizes)])
-            self.group.gather_in_place(buffer.view(-1).view(torch.uint8), after_barrier or start > 0)
-            if targets:
-                torch._foreach_copy_(targets, received)
+    def gather_model(self, segments: list[Tensor], after_barrier: bool) -> None:
+        """Like ``gather_slices()``, but keeps views of the segments until it gets another list."""
+        if self.shards or len(segments) == 1:
+            self.gather_slices(segments, after_barrier)
+            return
+        if self._model_gather is None or self._model_gather[0] is not segments:
+            self._model_gather = segments, self._plan_gather(segments)
+        self._model_gather[1].run(after_barrier)
+
+    def _plan_gather(self, vector: list[Tensor]) -> SegmentGather:
+        return SegmentGather(self.group, [self.slice(vector, owner) for owner in range(self.size)])
 
     def broadcast(self, tensor: Tensor, local_rank: int = 0) -> None:
         self.group.broadcast(tensor, local_rank)

@@ -5,6 +5,7 @@
 
 #include <cstddef>
 #include <memory>
+#include <utility>
 #include <vector>
 
 namespace gossamer {
@@ -13,6 +14,7 @@ template <class T>
 class SharedVector {
  public:
   SharedVector() = default;
+  SharedVector(std::vector<T> elements) : elements_(std::make_shared<std::vector<T>>(std::move(elements))) {}
   // There is no move, which would leave a vector without storage.
   SharedVector(const SharedVector&) = default;
   SharedVector& operator=(const SharedVector&) = default;
@@ -24,6 +26,7 @@ class SharedVector {
   const T& front() const { return elements_->front(); }
   const T* begin() const { return elements_->data(); }
   const T* end() const { return begin() + size(); }
+  const std::vector<T>& elements() const { return *elements_; }
 
   // Gives this copy its own elements, if it shares them. Earlier references then belong to the other copies.
   std::vector<T>& edit() {

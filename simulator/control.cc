@@ -266,13 +266,19 @@ void SimControlBus::admit(PeerId peer) {
 // share an event, and no wire is kept for an announcement that is the last.
 void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
   const bool is_last = run_ended_ && update.what == UpdateKind::left;
-  std::vector<std::pair<PeerId, Incarnation>> receivers;
+  struct Ranks {
+    PeerId begin = 0;
+    PeerId end = 0;
+    Incarnation incarnation = 0;  // of all of them
+  };
+  std::vector<Ranks> receivers;
   Time due;
   const auto deliver = [&] {
     if (receivers.empty()) return;
     deliver_at(due, [this, update, receivers = std::exchange(receivers, {})] {
-      for (const auto& [to, incarnation] : receivers)
-        if (now_[to].alive && now_[to].incarnation == incarnation) notify(to, update);
+      for (const Ranks& ranks : receivers)
+        for (PeerId to = ranks.begin; to < ranks.end; ++to)
+          if (now_[to].alive && now_[to].incarnation == ranks.incarnation) notify(to, update);
     });
   };
   for (PeerId to = 0; to < now_.size(); ++to) {
@@ -282,7 +288,10 @@ void SimControlBus::announce(const MembershipUpdate& update, Duration after) {
     const Time when = arrival(keeps_wire ? update_wire(update.peer, to) : unkept, after);
     if (when != due) deliver();
     due = when;
-    receivers.emplace_back(to, incarnation(to));
+    if (!receivers.empty() && receivers.back().end == to && receivers.back().incarnation == incarnation(to))
+      ++receivers.back().end;
+    else
+      receivers.push_back({to, to + 1, incarnation(to)});
   }
   deliver();
 }

@@ -43,8 +43,8 @@ void Barrier::release(PeerId to) {
 }
 
 void Barrier::set_members(std::optional<PeerId> aggregator, const std::vector<Incarnation>& members) {
-  if (aggregator == aggregator_ && members == members_) return;
-  members_ = members;
+  if (aggregator == aggregator_ && (aggregator != self_ || members == members_)) return;
+  if (aggregator == self_) members_ = members;
   if (std::exchange(aggregator_, aggregator) != aggregator) report();
   advance();
 }

@@ -71,7 +71,7 @@ class Barrier {
   std::uint64_t released_ = 0;  // barriers completed
   std::uint64_t result_ = 0;
   std::optional<PeerId> aggregator_;
-  std::vector<Incarnation> members_;  // by rank; 0 for non-members
+  std::vector<Incarnation> members_;  // by rank; 0 for non-members; only the aggregator keeps them
   std::vector<Report> reports_;       // by rank; empty unless this peer has acted as the aggregator
   std::vector<Message> messages_;
 };

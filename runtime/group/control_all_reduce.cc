@@ -18,10 +18,10 @@ Failure result_omits_this_peer(bool is_elastic) {
   return fail(Errc::evicted, "the other peers have completed a collective call without this peer");
 }
 
-void ControlAllReduce::begin(CallId id, std::vector<Incarnation> participants, std::string value) {
+void ControlAllReduce::begin(CallId id, const SharedVector<Incarnation>& participants, std::string value) {
   if (calls_.size() == 2) calls_.pop_front();
   values_[self_] = {id, value};
-  calls_.push_back({id, std::move(participants), std::move(value)});
+  calls_.push_back({id, participants, std::move(value)});
 }
 
 bool ControlAllReduce::takes_part(const Call& call, PeerId peer) const {

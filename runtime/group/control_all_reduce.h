@@ -19,6 +19,7 @@
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "base/shared_vector.h"
 #include "runtime/group/data_plane/position.h"
 
 namespace gossamer {
@@ -41,7 +42,7 @@ class ControlAllReduce {
 
   // Starts the next reduction. `participants` has the incarnation of each rank that takes part, and 0 for the
   // others. It must include this peer, and may differ between peers only in ranks that have failed.
-  void begin(CallId id, std::vector<Incarnation> participants, std::string value);
+  void begin(CallId id, const SharedVector<Incarnation>& participants, std::string value);
   // On the coordinator, returns the values of the live participants once all have arrived. Pass their
   // reduction to decide().
   std::optional<Values> take_values();
@@ -57,7 +58,7 @@ class ControlAllReduce {
  private:
   struct Call {
     CallId id;
-    std::vector<Incarnation> participants;
+    SharedVector<Incarnation> participants;
     std::string value;
     std::optional<std::string> result = {};
     std::optional<PeerId> reported_to = {};  // the latest coordinator for which messages were sent

@@ -37,7 +37,7 @@ PeerId Group::root() const { return peers_.root(); }
 
 bool Group::joining() const { return peers_.roster().started; }
 
-bool Group::member(PeerId peer) const { return peer < size() && peers_.known().peers[peer].admitted != 0; }
+bool Group::member(PeerId peer) const { return peer < size() && peers_.known_peer(peer).admitted != 0; }
 
 std::vector<PeerId> Group::members() const {
   std::vector<PeerId> ranks;
@@ -53,11 +53,11 @@ const std::vector<PeerId>& Group::excluded() const { return data_.excluded(); }
 bool Group::is_excluded() const { return data_.is_excluded(); }
 
 Incarnation Group::incarnation(PeerId peer) const {
-  const PeerTracker::Known::Peer& known = peers_.known().peers[peer];
+  const PeerTracker::KnownPeer known = peers_.known_peer(peer);
   return member(peer) ? known.admitted : known.incarnation;
 }
 
-bool Group::alive(PeerId peer) const { return peers_.known().peers[peer].alive; }
+bool Group::alive(PeerId peer) const { return peers_.known_peer(peer).alive; }
 
 std::uint32_t Group::view() const { return peers_.known().view; }
 
@@ -114,23 +114,28 @@ Result<> Group::broadcast(std::span<std::byte> bytes, PeerId root) {
   return fail(Errc::not_found, fmt::format("{} failed: {}", calls_.name(), status.error().message));
 }
 
-Result<std::vector<std::string>> Group::all_gather(std::string_view bytes, bool omits_repeats,
-                                                   SmallValues small) {
+Result<std::vector<std::string>> Group::all_gather(std::string_view bytes, bool omits_repeats) {
+  GOSSAMER_TRY_ASSIGN(const auto values, all_gather_pieces({bytes}, omits_repeats, SmallValues::uncounted));
+  return std::vector<std::string>(values.begin(), values.end());
+}
+
+Result<std::vector<MessageBytes>> Group::all_gather_pieces(const MessagePieces& value, bool omits_repeats,
+                                                           SmallValues small) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_collective("all_gather()"));
   const char* name = small == SmallValues::uncounted ? "all_gather()" : "all_gather() of the script's values";
   if (omits_repeats) name = "all_gather() of distinct values";
   const CallChecker::Scope call(calls_, name);
-  auto gathered = collectives_.all_gather(bytes, omits_repeats, small);
+  auto gathered = collectives_.all_gather_pieces(value, omits_repeats, small);
   if (!is_isolated(gathered)) return gathered;
-  std::vector<std::string> own(size());
-  own[rank()] = bytes;
+  std::vector<MessageBytes> own(size());
+  own[rank()] = join_pieces(value);
   return own;
 }
 
-Result<std::map<PeerId, std::string>> Group::send_receive(std::string_view bytes,
-                                                          std::span<const PeerId> send_to,
-                                                          std::span<const PeerId> receive_from) {
+Result<std::map<PeerId, MessageBytes>> Group::send_receive(const MessagePieces& message,
+                                                           std::span<const PeerId> send_to,
+                                                           std::span<const PeerId> receive_from) {
   constexpr std::string_view kCall = "a neighbour exchange";
   GOSSAMER_TRY(position_.require(SessionStage::training, kCall));
   GOSSAMER_TRY(require_fixed(kCall, Errc::invalid_argument));
@@ -140,7 +145,7 @@ Result<std::map<PeerId, std::string>> Group::send_receive(std::string_view bytes
   calls_.record_neighbours(send_to, receive_from);
   GOSSAMER_TRY(peers_.poll());
   GOSSAMER_TRY(calls_.check());
-  return collectives_.send_receive(bytes, send_to, receive_from, /*enlarges_mailboxes=*/true);
+  return collectives_.send_receive(message, send_to, receive_from, /*enlarges_mailboxes=*/true);
 }
 
 Result<std::vector<LinkEstimate>> Group::measure_links() {

@@ -65,13 +65,13 @@ Result<> PeerTracker::rendezvous() {
   // Only an elastic run edits the roster, also in the background, where its entries must not move.
   if (is_elastic()) roster_.peers.edit();
   presence_.reserve(size());
-  initial_.reserve(size());
+  initial_.edit().reserve(size());
   barrier_ = Barrier(rank(), size());
   all_reduce_ = ControlAllReduce(
       rank(), [this](PeerId peer, Incarnation incarnation) { return is_alive(peer, incarnation); });
   for (const Roster::Entry& peer : roster_.peers) {
     presence_.push_back(peer.alive ? Presence::alive : Presence::failed);
-    initial_.push_back(peer.alive ? peer.incarnation : 0);
+    initial_.edit().push_back(peer.alive ? peer.incarnation : 0);
   }
   if (!roster_.started) aggregator_ = root();
   update_known();
@@ -113,7 +113,7 @@ void PeerTracker::start_elastic(ModelState& state, PlanTransfer plan) {
 // By rank, with 0 for those that are not members.
 const std::vector<Incarnation>& PeerTracker::member_incarnations() const {
   if (elastic_) return elastic_->view().incarnations;
-  return initial_;
+  return initial_.elements();
 }
 
 void PeerTracker::update_known() {
@@ -122,16 +122,15 @@ void PeerTracker::update_known() {
   // This runs after every message. With fixed membership, only the presence of a peer can change.
   if (!is_elastic() && known_presence_ == presence_) return;
   known_presence_ = presence_;
-  known_.peers.resize(size());
-  known_.members = 0;
-  if (is_elastic()) known_hosts_.resize(size());
-  for (PeerId rank = 0; rank < size(); ++rank) {
-    const Roster::Entry& peer = roster_.peers[rank];
-    Incarnation admitted = 0;
-    if (is_member(rank)) admitted = member_incarnations()[rank];
-    if (admitted != 0) ++known_.members;
-    known_.peers[rank] = {peer.incarnation, admitted, is_alive(rank)};
-    if (is_elastic()) known_hosts_[rank] = peer.host;
+  const std::vector<Incarnation>& members = member_incarnations();
+  known_.members = members.size() - static_cast<std::size_t>(std::ranges::count(members, 0u));
+  if (!is_elastic()) return;
+  known_peers_.resize(size());
+  known_hosts_.resize(size());
+  for (const Roster::Entry& peer : roster_.peers) {
+    known_peers_[peer.rank] = {peer.incarnation, is_member(peer.rank) ? members[peer.rank] : 0,
+                               is_alive(peer.rank)};
+    known_hosts_[peer.rank] = peer.host;
   }
 }
 
@@ -179,7 +178,7 @@ void PeerTracker::poll_in_background() {
 
 View PeerTracker::participants() const {
   if (elastic_ && elastic_->member()) return elastic_->participants();
-  View view{.incarnations = initial_, .broken = data_.separated()};
+  View view{.incarnations = initial_.elements(), .broken = data_.separated()};
   for (PeerId peer = 0; peer < size(); ++peer)
     if (roster_.started && peer != rank()) view.incarnations[peer] = 0;
   return view;
@@ -192,7 +191,7 @@ bool PeerTracker::is_alive(PeerId peer, Incarnation incarnation) const {
 
 ControlAllReduce& PeerTracker::begin_all_reduce(std::string value) {
   all_reduce_id_ = all_reduce_id_.next(is_elastic() ? position_.loop_position() : 0);
-  all_reduce_.begin(all_reduce_id_, participants().incarnations, std::move(value));
+  all_reduce_.begin(all_reduce_id_, is_elastic() ? participants().incarnations : initial_, std::move(value));
   return all_reduce_;
 }
 

@@ -50,7 +50,7 @@ class PeerTracker {
   // Starts the background thread of protocols().
   void start_background();
   // In an elastic run, all methods require this lock of protocols(), except poll(), rank(), size(),
-  // is_elastic(), known() and known_host().
+  // is_elastic(), known(), known_peer() and known_host().
   [[nodiscard]] std::unique_lock<std::recursive_mutex> exclude_background() const {
     return protocols_.exclude_background();
   }
@@ -63,23 +63,26 @@ class PeerTracker {
 
   // The run as of the last poll(). It stays consistent with the events that the observer has received.
   struct Known {
-    struct Peer {
-      Incarnation incarnation = 0;
-      Incarnation admitted = 0;  // the one that is a member, which may be an earlier one; 0 if none is
-      bool alive = false;
-    };
-    std::vector<Peer> peers;
     std::size_t members = 0;  // the peers that are admitted
     std::uint32_t view = 0;
     std::optional<PeerId> aggregator;
   };
+  struct KnownPeer {
+    Incarnation incarnation = 0;
+    Incarnation admitted = 0;  // the one that is a member, which may be an earlier one; 0 if none is
+    bool alive = false;
+  };
   const Known& known() const { return known_; }
+  KnownPeer known_peer(PeerId peer) const {
+    if (is_elastic()) return known_peers_[peer];
+    return {roster_.peers[peer].incarnation, initial_[peer], known_presence_[peer] == Presence::alive};
+  }
   const std::string& known_host(PeerId peer) const {
     return is_elastic() ? known_hosts_[peer] : roster_.peers[peer].host;
   }
   // Whether the background thread has seen a later incarnation of `peer` than known() has.
   bool restarted_unnoticed(PeerId peer) const {
-    return is_ahead_ && known_.peers[peer].incarnation != roster_.peers[peer].incarnation;
+    return is_ahead_ && known_peer(peer).incarnation != roster_.peers[peer].incarnation;
   }
 
   // The accessors from here on include what the background thread has seen, unlike known().
@@ -159,7 +162,7 @@ class PeerTracker {
 
   Roster roster_;
   std::vector<Presence> presence_;
-  std::vector<Incarnation> initial_;  // each rank's incarnation at the rendezvous; 0 if it was absent
+  SharedVector<Incarnation> initial_;  // each rank's incarnation at the rendezvous; 0 if it was absent
   std::unique_ptr<Elastic> elastic_;
   Barrier barrier_{0, 1};
   ControlAllReduce all_reduce_{0, {}};
@@ -175,9 +178,11 @@ class PeerTracker {
   bool shutting_down_ = false;     // a peer has left after the final barrier
   bool ended_by_divergence_ = false;
 
-  Known known_;                           // only the caller's thread uses it
-  std::vector<std::string> known_hosts_;  // likewise; only those of an elastic run can change
-  std::vector<Presence> known_presence_;  // from which `known_` was derived
+  // Only the caller's thread uses these four.
+  Known known_;
+  std::vector<KnownPeer> known_peers_;    // only in an elastic run
+  std::vector<std::string> known_hosts_;  // likewise
+  std::vector<Presence> known_presence_;  // from which they were derived
   bool publishing_ = false;
   bool is_ahead_ = false;
   std::optional<Error> background_error_;  // returned by the next poll()

@@ -115,6 +115,7 @@ void Balancer::session_opened() {
 }
 
 void Balancer::set_first_members(std::vector<PeerId> ranks) {
+  if (!is_automatic()) return;  // no other shares depend on them
   ranks_.present = std::move(ranks);
   rebuild();
 }

@@ -167,8 +167,10 @@ NB_MODULE(_core, module) {
   bind_progress(module);
   bind_reporter(module);
   bind_run_settings(module);
+  bind_shared_gather(module);
   bind_simulation(module);
   bind_task(module);
+  bind_rules(module);
   bind_sweep(module);
   bind_tensors(module);
   bind_topology(module);

@@ -21,9 +21,10 @@ nanobind_lib = static_library('nanobind', nanobind_dir / 'src/nb_combined.cpp',
 binding_proto = custom_target(input: 'messages.proto', kwargs: compile_proto)
 binding_lib = static_library('gossamer_binding',
   'binding.cc', 'bind_checkpointer.cc', 'bind_exchange.cc', 'bind_framework_job.cc', 'bind_group.cc',
-  'bind_options.cc', 'bind_partition.cc', 'bind_progress.cc', 'bind_reporter.cc', 'bind_run_settings.cc',
-  'bind_simulation.cc', 'bind_sweep.cc', 'bind_task.cc', 'bind_tensors.cc', 'bind_topology.cc',
-  'bind_update_rule.cc', 'bind_worker.cc', 'bind_messages.cc', binding_proto,
+  'bind_messages.cc', 'bind_options.cc', 'bind_partition.cc', 'bind_progress.cc', 'bind_reporter.cc',
+  'bind_run_settings.cc', 'bind_shared_gather.cc', 'bind_simulation.cc', 'bind_sweep.cc', 'bind_task.cc',
+  'bind_task_plan.cc', 'bind_tensors.cc', 'bind_topology.cc', 'bind_update_rule.cc', 'bind_worker.cc',
+  'bind_rules.cc', binding_proto,
   dependencies: [nanobind_headers, runtime_dep, simulator_dep, boost_dep, json_dep.as_system()],
   gnu_symbol_visibility: 'hidden', override_options: control_code)
 # --exclude-libs hides the symbols of static libraries, because the process may hold other versions of them.
@@ -38,8 +39,8 @@ subdir('gossamer')
 
 if wheel
   caches = []
-  foreach package : ['', '_checks', '_comm', '_experiments', '_experiments/sweep', '_optim', '_runtime',
-                     '_state', '_training', 'integrations']
+  foreach package : ['', '_checks', '_comm', '_experiments', '_experiments/rules', '_experiments/sweep',
+                     '_optim', '_runtime', '_state', '_training', 'integrations']
     caches += package / '__pycache__'
   endforeach
   install_subdir('gossamer', install_dir: python.get_install_dir(), install_tag: 'python-runtime',

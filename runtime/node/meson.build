@@ -7,5 +7,6 @@ node_sources = files(
   'nccl.cc',
   'nccl_group.cc',
   'node.cc',
+  'shared_gather.cc',
 )
 node_sources += node_proto

@@ -15,20 +15,21 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar, cast
 
+import numpy
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from .._core import ErrorCode, exit_code
 from .._runtime.errors import ConfigError, Error, PeerLostError, from_core
+from .node_messages import Gathering, GlooChannel, GlooGathering, MessageChannel, share_memory, start_gather
 from .serialization import dumps, loads
 
 _T = TypeVar("_T")
 WhileLate = Callable[[], contextlib.AbstractContextManager[None]]
 
 _POLL_INTERVAL = datetime.timedelta(seconds=0.2)
-_HEADER = struct.Struct("<BBq")  # of a process's row in a node barrier: its call, its section and a value
-_INLINE_BYTES = 4096 - _HEADER.size  # of a message, which follows it
+_HEADER = struct.Struct("<BBq")  # of a process's message in a node barrier: its call, its section and a value
 _UNUSED_TAG = 1 << 30  # no process sends a message with this tag or a higher one
 _BOOT_ID = "/proc/sys/kernel/random/boot_id"
 
@@ -73,13 +74,6 @@ class PendingSum(NamedTuple):
 
     wait: Callable[[], None]  # makes the result visible to the current stream; may be called repeatedly
     would_block: Callable[[], bool]  # whether wait() would block the host
-
-
-class NodeBarrier(NamedTuple):
-    """A barrier in progress, at which the processes of a node tell each other their next call."""
-
-    work: Any
-    rows: Tensor  # receives the header and the start of the message of each process
 
 
 class _Section(NamedTuple):
@@ -130,7 +124,8 @@ class NodeCollectives:
 
     Each exchange of tensors begins with a *node barrier*, at which the processes tell each other which call
     they are in. That turns mismatched calls and dead processes into errors, where NCCL would hang. Barriers
-    and other messages travel through host memory, so that they never wait for a GPU.
+    and other messages travel through host memory, so that they never wait for a GPU: through shared
+    memory if all processes can map it, and otherwise, or if they are long, through ``messages``.
 
     Args:
         tensors: The process group or backend for tensors on an accelerator.
@@ -149,12 +144,19 @@ class NodeCollectives:
         self._section = _NO_SECTION
         self._pids: dict[int, int] = {}
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
+        self._channel: MessageChannel = GlooChannel(messages)
+        self._latest: Gathering | None = None  # of that channel
         self._stop_notices = _StopNotices()
-        self._stop_addresses = set(self.all_gather(self._stop_notices.address)) - {self._stop_notices.address}
         # A process ID means nothing on another host or in another container.
         namespace = machine_identity(), os.stat("/proc/self/ns/pid").st_ino
-        processes = zip(ranks, self.all_gather((os.getpid(), namespace)), strict=True)
-        self._pids = {rank: pid for rank, (pid, theirs) in processes if theirs == namespace}
+        processes = self.all_gather((os.getpid(), namespace, self._stop_notices.address))
+        self._stop_addresses = {address for _, _, address in processes} - {self._stop_notices.address}
+        for rank, (pid, theirs, _) in zip(ranks, processes, strict=True):
+            if theirs == namespace:
+                self._pids[rank] = pid
+        if len(self._pids) == self.size:
+            pids = list(self._pids.values())
+            self._channel = share_memory(pids, self.rank, self.all_gather) or self._channel
 
     def close(self, aborted: bool) -> None:
         """Releases the connections, which fails the calls in which other processes wait for this one."""
@@ -166,7 +168,8 @@ class NodeCollectives:
                 self._tensors.shutdown()
             else:  # before PyTorch 2.7
                 self._tensors._shutdown()
-        self._tensors = self._messages = self._message_backend = None
+        self._tensors = self._messages = self._message_backend = self._latest = None
+        self._channel = GlooChannel(None)
 
     @property
     def other_has_stopped(self) -> bool:
@@ -177,6 +180,7 @@ class NodeCollectives:
         """Fails the current and later node barriers of all processes, so that they save with this one."""
         for address in self._stop_addresses:
             self._stop_notices.send(address)
+        self._channel.disconnect()
         if _is_gloo(self._message_backend):
             _disconnect(self._message_backend)
 
@@ -196,29 +200,23 @@ class NodeCollectives:
         section, self._section = self._section, _NO_SECTION
         return section is not _NO_SECTION
 
-    def start_barrier(self, call: Call, value: int = 0, message: bytes = b"") -> NodeBarrier:
-        """Announces this process's call without waiting for the others."""
+    def start_barrier(self, call: Call, value: int = 0, message: bytes = b"") -> Gathering:
+        """Announces this process's call without waiting for the others to make theirs."""
         header = _HEADER.pack(call, self._section.call, value)
         self.leave_section()
-        own = header + message[:_INLINE_BYTES].ljust(_INLINE_BYTES)
-        rows = torch.empty(self.size * len(own), dtype=torch.uint8, device="cpu")
-        with self._explain_failures():
-            work = _gather(self._messages, rows, _to_tensor(own))
-        self._unfinished[work] = self._message_backend
-        return NodeBarrier(work, rows)
+        return self._start_gathering(header + message[: self._channel.capacity - _HEADER.size])
 
     def complete_barrier(
         self,
-        barrier: NodeBarrier,
+        barrier: Gathering,
         while_late: WhileLate = contextlib.nullcontext,
     ) -> tuple[list[Call], list[int]]:
         """Returns the call and the value of every process.
 
         A long wait takes place inside ``while_late()``.
         """
-        self._wait(lambda: barrier.work, while_late)
-        rows: Any = barrier.rows.numpy().reshape(self.size, -1)
-        calls, sections, values = zip(*map(_HEADER.unpack_from, rows), strict=True)
+        self._wait(barrier, while_late)
+        calls, sections, values = zip(*map(_HEADER.unpack_from, barrier.messages()), strict=True)
         updating = [section == Call.UPDATE for section in sections]
         if any(updating) and not all(updating):
             raise ConfigError(
@@ -251,14 +249,11 @@ class NodeCollectives:
     def all_gather_bytes(self, message: bytes) -> list[bytes]:
         """Returns the message of every process. Short ones travel with the node barrier."""
         barrier, sizes = self._begin_collective(message)
-        if max(sizes) <= _INLINE_BYTES:
-            rows = barrier.rows.numpy().reshape(self.size, -1)[:, _HEADER.size :]
+        if _HEADER.size + max(sizes) <= self._channel.capacity:
+            rows = [row[_HEADER.size :] for row in barrier.messages()]
         else:
-            whole = torch.empty(self.size, max(sizes), dtype=torch.uint8, device="cpu")
-            own = _to_tensor(message.ljust(max(sizes)))
-            self._wait(lambda: _gather(self._messages, whole.view(-1), own))
-            rows = whole.numpy()
-        return [row[:size].tobytes() for row, size in zip(rows, sizes, strict=True)]
+            rows = self._gather_messages(message, max(sizes))
+        return [row[:size] for row, size in zip(rows, sizes, strict=True)]
 
     def run_on_leader(self, function: Callable[[], _T]) -> _T:
         """Calls ``function`` on local rank 0, and returns its result or raises its Error in all processes."""
@@ -275,9 +270,9 @@ class NodeCollectives:
 
     def count(self, flags: list[bool]) -> list[int]:
         """Returns how many processes have set each flag. Call it after a node barrier."""
-        counts = torch.tensor(flags, dtype=torch.int32, device="cpu")
-        self._wait(lambda: self._messages.allreduce([counts]))
-        return counts.tolist()
+        rows = self._gather_messages(bytes(flags), len(flags))
+        counts: list[int] = numpy.sum([numpy.frombuffer(row, bool, len(flags)) for row in rows], 0).tolist()
+        return counts
 
     def start_sum(self, tensor: Tensor, divides: bool = False) -> PendingSum:
         """Starts an in-place all-reduce. Call it after a node barrier. See also ``can_divide()``."""
@@ -313,7 +308,7 @@ class NodeCollectives:
         if not after_barrier:
             self._begin_collective()
         own = tensor.chunk(self.size)[self.rank]
-        self._start(tensor, lambda group: _gather(group, tensor, own)).wait()
+        self._start(tensor, lambda group: start_gather(group, tensor, own)).wait()
 
     def explain_failure(self, error: BaseException) -> PeerLostError | None:
         """Identifies the exited process, if any, that may have caused a torch.distributed error."""
@@ -339,7 +334,7 @@ class NodeCollectives:
     def _has_suspended_process(self) -> bool:
         return any(_process_state(pid) == "T" for pid in self._pids.values())
 
-    def _begin_collective(self, message: bytes = b"") -> tuple[NodeBarrier, list[int]]:
+    def _begin_collective(self, message: bytes = b"") -> tuple[Gathering, list[int]]:
         """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
         section, while_late = self._section
         own = Call.BOUNDARY if section == Call.BOUNDARY else Call.COLLECTIVE
@@ -351,6 +346,27 @@ class NodeCollectives:
         if max(calls) == Call.BOUNDARY:
             return self._begin_collective(message)
         raise self.mismatch(calls)
+
+    def _start_gathering(self, message: bytes) -> Gathering:
+        """Begins the channel's next all-gather, after the previous one."""
+        previous = self._latest
+        if previous in self._unfinished:  # a hook makes a collective call after a reduction was announced
+            self._wait(previous)
+        with self._explain_failures():
+            self._latest = gathering = self._channel.start(message)
+        self._unfinished[gathering] = self._message_backend
+        return gathering
+
+    def _gather_messages(self, message: bytes, longest: int) -> list[bytes]:
+        """Returns the message of every process, maybe with padding. Call it after a node barrier."""
+        gathering: Gathering
+        if longest <= self._channel.capacity:
+            gathering = self._start_gathering(message)
+        else:
+            with self._explain_failures():
+                gathering = GlooGathering(self._messages, message, longest)
+        self._wait(gathering)
+        return gathering.messages()
 
     def _group_for(self, device: torch.device) -> Any:
         # With FSDP2's CPU offload, the parameters are on the host although the script's group has only NCCL.
@@ -368,7 +384,7 @@ class NodeCollectives:
 
         def complete() -> None:
             if is_gloo:
-                self._wait(lambda: work)
+                self._wait(work)
             else:  # NCCL makes only the stream wait, and would fail after a timeout
                 with self._explain_failures():
                     work.wait()
@@ -383,18 +399,15 @@ class NodeCollectives:
     def _cancel_unfinished(self) -> None:
         """Fails the collectives that this process abandons. Gloo's destructor would wait for them."""
         unfinished, self._unfinished = self._unfinished, {}
-        for backend in {backend for work, backend in unfinished.items() if not work.is_completed()}:
+        backends = {backend for work, backend in unfinished.items() if not work.is_completed()}
+        self._channel.disconnect()
+        for backend in backends:
             if _is_gloo(backend):
                 _disconnect(backend)
 
-    def _wait(
-        self,
-        start: Callable[[], Any],
-        while_late: WhileLate = contextlib.nullcontext,
-    ) -> None:
+    def _wait(self, work: Any, while_late: WhileLate = contextlib.nullcontext) -> None:
         """Waits in short intervals, between which Python handles signals such as Ctrl-C."""
         try:
-            work = start()
             self._unfinished.setdefault(work, self._message_backend)
             while not _completes_soon(work):
                 # A late process's own watchdog decides whether it hangs, unless that is suspended with it.
@@ -484,17 +497,7 @@ def _completes_soon(work: Any) -> bool:
     """Waits for one poll interval. Raises the work's error if it has failed."""
     with contextlib.suppress(RuntimeError):  # a timeout leaves the work running
         return bool(work.wait(_POLL_INTERVAL))
-    return bool(work.is_completed() and work.wait())
-
-
-def _to_tensor(data: bytes) -> Tensor:
-    # A tensor that refers to a Python object would make Gloo's thread take the GIL to free it.
-    return torch.frombuffer(bytearray(data), dtype=torch.uint8).clone()
-
-
-def _gather(group: Any, output: Tensor, own: Tensor) -> Any:
-    gather = getattr(group, "all_gather_single", None) or group._allgather_base  # its earlier name
-    return gather(output, own)
+    return bool(work.is_completed() and work.wait(_POLL_INTERVAL))
 
 
 def _broadcast(group: Any, tensor: Tensor, root: int) -> Any:

@@ -9,7 +9,8 @@ import torch
 
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
-from .._comm.local_group import Call, NodeBarrier
+from .._comm.local_group import Call
+from .._comm.node_messages import Gathering
 from .._comm.node_reducer import NodeReducer
 from .._comm.ready_gradients import ReadyGradients
 from .._comm.tensors import float_chunks
@@ -75,17 +76,20 @@ class NodeBarriers:
             self._reducer = NodeReducer(node.group, comm.flat.parameters, ready, self._complete_pending)
             # The buckets of a wrapped submodule could interleave with these differently in each process.
             self._follows = not node.wrappers
-        self._pending: NodeBarrier | None = None  # announces a reduction that has not sent anything yet
-        self._status = _Status(0)
+        self._pending: Gathering | None = None  # announces a reduction that has not sent anything yet
+        self._status = _NO_STATUS
         self._share_corrections: Callable[[], None] | None = None  # set while only their owners have them
         self._finishing = False
         self._last_boundary: tuple[int, int] | None = None
 
     def gradient_ready(self, index: int) -> None:
         """Takes a parameter's gradient in a backward pass that will reduce."""
-        if self._follows:
+        if not self._follows:
+            return
+        if not self._reducer.started:
             self._start()
-            self._reducer.send_complete_buckets(index)
+        self._reducer.send_complete_buckets(index)
+        if self._early.missing:
             self._early.take(self._reducer.early_mean)
 
     def reduce(self) -> None:
@@ -93,7 +97,8 @@ class NodeBarriers:
         if not self.reduces:
             return
         with self._comm.peer.guard():
-            self._start()
+            if not self._reducer.started:
+                self._start()
             revised = self._reducer.finish()
             if revised & self._early.taken:
                 self._early.discard()
@@ -151,7 +156,7 @@ class NodeBarriers:
                 self._status |= _Status.SKIPPED
             _, statuses = self._barrier(Call.STEP)
             self._copy_model_to_lagging(statuses)
-        self._status = _Status(0)
+        self._status = _NO_STATUS
 
     def between_steps(self, needs_barrier: bool) -> bool:
         """Runs the worker's step boundary, and returns whether training goes on.
@@ -185,7 +190,7 @@ class NodeBarriers:
                 break
             if call == Call.STEP:
                 self._copy_model_to_lagging(statuses)
-                self._status = _Status(0)
+                self._status = _NO_STATUS
             yield call
         self._finishing = own == Call.FINISH
         self._last_boundary = self._position()
@@ -195,9 +200,7 @@ class NodeBarriers:
         return self._comm.progress.rejoins, self._comm.progress.steps
 
     def _start(self) -> None:
-        """Announces a reduction, unless it has begun."""
-        if self._reducer.started:
-            return
+        """Announces a reduction."""
         if self._follows:
             self._guard.check_in_backward()
         # This does not wait, because the others may be blocked in a collective of the script's backward pass.
@@ -238,7 +241,7 @@ class NodeBarriers:
                 elif leading != Call.UPDATE or own == Call.UPDATE:
                     return calls, statuses
 
-    def _announce(self, own: Call, extra: _Status = _NO_STATUS) -> NodeBarrier:
+    def _announce(self, own: Call, extra: _Status = _NO_STATUS) -> Gathering:
         status = self._status | extra
         if self._finishing:
             status |= _Status.MISSED
@@ -248,7 +251,7 @@ class NodeBarriers:
         """The watchdog of the process that is late decides whether it hangs."""
         return self._comm.peer.extend_timeout(math.inf)
 
-    def _complete(self, barrier: NodeBarrier) -> tuple[list[Call], list[_Status]]:
+    def _complete(self, barrier: Gathering) -> tuple[list[Call], list[_Status]]:
         """Returns the call and the status of each process. Raises ConfigError if the calls cannot be matched.
 
         The greatest call leads: it runs first, and the processes with other calls wait for it.
@@ -311,7 +314,7 @@ class NodeBarriers:
         """Gives all processes the model and the estimates of the first one that has done the most."""
         self._share_corrections = None  # the exchange gathers the slices
         lags = [status & (_Status.SKIPPED | _Status.MISSED) for status in statuses]
-        if set(lags) in ({_Status(0)}, {_Status.SKIPPED}):  # all have done the same
+        if set(lags) in ({_NO_STATUS}, {_Status.SKIPPED}):  # all have done the same
             return
         source, flat = lags.index(min(lags)), self._comm.flat
         with self._comm.guard(recoverable=False):

@@ -406,7 +406,7 @@ class StalledSibling:
 @pytest.mark.parametrize("place", ["backward", "gather"])
 @pytest.mark.parametrize("own_group", [False, *long(True)])
 def test_ctrl_c_does_not_wait_for_stalled_process(tmp_path, place, own_group):
-    sibling, gather = StalledSibling(tmp_path), local_group._gather
+    sibling, gather = StalledSibling(tmp_path), local_group.start_gather
 
     def gather_after_arrival(group, output, own):
         if output.dtype == torch.float32:  # the processes have passed the node barrier
@@ -419,7 +419,7 @@ def test_ctrl_c_does_not_wait_for_stalled_process(tmp_path, place, own_group):
             if place == "backward":  # leaves buckets in flight
                 model[0].weight.register_hook(sibling.arrive)
             else:
-                local_group._gather = gather_after_arrival
+                local_group.start_gather = gather_after_arrival
             train(model, optimizer, 3)
 
     errors = on_hosts("aabb", sibling.error_of, run)

@@ -44,6 +44,7 @@ class EarlyGradients:
 
     Attributes:
         taken: The indices of the parameters whose gradients ``take()`` has accepted in this reduction.
+        missing: What the runtime is waiting for. While it is empty, ``take()`` does nothing.
     """
 
     def __init__(self, comm: Communicator, ready: ReadyGradients, header_size: int) -> None:
@@ -62,7 +63,7 @@ class EarlyGradients:
         """Call after each reduction, and at the end of a step."""
         self._begun = False
         self.taken: set[int] = set()
-        self._missing: list[_Range] = []  # empty unless the runtime is waiting for gradients
+        self.missing: list[_Range] = []
         self._missing_size = self._size
         self._batch: list[tuple[_Range, Ready]] = []  # taken, but not yet passed on
         self._batch_size = 0
@@ -78,21 +79,21 @@ class EarlyGradients:
             self._exchange.set_header_size(self._header_size)
             self._exchange.begin_gradient(self._layout)
         if not self._comm.stages_on_host:  # a copy to the host would stall the backward pass
-            self._missing = [part for part in self._ranges if part.parameter != _HEADER]
+            self.missing = [part for part in self._ranges if part.parameter != _HEADER]
 
     def take(self, source: Callable[[int], Ready | None]) -> None:
         """Adds gradients until ``source`` returns None for the index of a parameter."""
-        if not self._missing:
+        if not self.missing:
             return
-        while self._missing:
-            ready = source(self._missing[-1].parameter)
+        while self.missing:
+            ready = source(self.missing[-1].parameter)
             if ready is None:
                 break
-            part = self._missing.pop()
+            part = self.missing.pop()
             self._batch.append((part, ready))
             self._batch_size += part.end - part.start
             self.taken.add(part.parameter)
-        if self._batch_size >= _BATCH_SIZE or not self._missing:
+        if self._batch_size >= _BATCH_SIZE or not self.missing:
             self._send_batch()
 
     def own_gradient(self, index: int) -> Ready | None:
@@ -100,11 +101,12 @@ class EarlyGradients:
         gradient = self._flat.parameters[index].grad
         if not self._ready.is_ready(index) or (gradient is not None and gradient.is_sparse):
             return None
-        return Ready(self._ready.take(index), self._ready.stream_of(index))
+        self._ready.mark_taken([index])
+        return Ready(gradient, self._ready.stream_of(index))
 
     def discard(self) -> None:
         """Makes all peers average the final gradients instead of those that were added."""
-        self._missing = []
+        self.missing = []
         self._batch = []
         with self._comm.guard():
             self._exchange.discard_gradient()

@@ -1,7 +1,9 @@
 """Averages the gradients within a node during the backward pass, if neither DDP nor FSDP2 does."""
 
 import dataclasses
+import itertools
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -21,6 +23,13 @@ class _Sent:
     means: dict[int, Tensor]  # by parameter
     sum: PendingSum
     flags: Tensor  # these follow the means in the same buffer
+
+
+class _Places(NamedTuple):
+    """Where the gradients of a bucket are in its buffer."""
+
+    views: list[tuple[torch.Size, tuple[int, ...], int]]  # the arguments of as_strided()
+    size: int
 
 
 class NodeReducer:
@@ -56,7 +65,7 @@ class NodeReducer:
         self._barrier = barrier
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
-        self._strides = [torch.empty_like(parameter, device="meta").stride() for parameter in parameters]
+        self._places = [_place(parameters, bucket) for bucket in self._buckets]
         self._sum_divides = group.can_divide(parameters[0].device)
         self._older: set[int] = set()  # the parameters that had a gradient before the pass
         self.started = False
@@ -81,10 +90,10 @@ class NodeReducer:
         """Call after the parameter with the index ``latest`` has received a gradient."""
         while len(self._sent) < len(self._buckets) - 1:  # the last one belongs to finish()
             number = len(self._sent)
-            bucket = self._buckets[number]
-            while self._ready_count < len(bucket) and self._ready.is_ready(bucket[self._ready_count]):
-                self._ready_count += 1
-            if self._ready_count < len(bucket) or number == self._bucket_of[latest]:
+            if number == self._bucket_of[latest]:
+                return
+            self._ready_count = self._ready.first_unready(self._buckets[number], self._ready_count)
+            if self._ready_count < len(self._buckets[number]):
                 return
             self._send_next_bucket()
 
@@ -123,12 +132,12 @@ class NodeReducer:
         outdated = [*flags[2 * len(gradients) :], 0]  # the last bucket has only just been sent
 
         revised = {index for index in range(len(gradients)) if sparse[index] and not dense[index]}
-        for bucket, is_outdated in zip(self._buckets, outdated, strict=True):
+        for number, is_outdated in enumerate(outdated):
             result = sent.pop(0)  # frees each buffer as early as possible
             result.sum.wait()
             if is_outdated:
-                revised.update(bucket)
-                result = self._send(bucket)
+                revised.update(self._buckets[number])
+                result = self._send(number)
                 result.sum.wait()
             self._store(result.means, dense, sparse)
         return revised
@@ -166,37 +175,35 @@ class NodeReducer:
     def _send_next_bucket(self, flags: Sequence[bool] = ()) -> None:
         if not self._sent:
             self._barrier()
-        self._sent.append(self._send(self._buckets[len(self._sent)], flags))
+        self._sent.append(self._send(len(self._sent), flags))
         self._ready_count = 0
 
-    def _send(self, bucket: list[int], flags: Sequence[bool] = ()) -> _Sent:
-        """Copies the gradients and the flags into one buffer, and starts its all-reduce."""
+    def _send(self, number: int, flags: Sequence[bool] = ()) -> _Sent:
+        """Copies a bucket's gradients and the flags into one buffer, and starts its all-reduce."""
+        bucket, places = self._buckets[number], self._places[number]
         self._ready.wait_for_writes()
-        parameters = [self._parameters[index] for index in bucket]
-        sizes = [parameter.numel() for parameter in parameters]
-        dtype, device = gradient_dtype(parameters[0]), parameters[0].device
-        buffer = torch.empty(sum(sizes) + len(flags), dtype=dtype, device=device)
-        means = {}
+        if number < len(self._buckets) - 1:  # the last one follows the pass
+            self._ready.mark_taken(bucket)
+        first = self._parameters[bucket[0]]
+        buffer = torch.empty(places.size + len(flags), dtype=gradient_dtype(first), device=first.device)
+        means = dict(zip(bucket, itertools.starmap(buffer.as_strided, places.views), strict=True))
         targets, sources = [], []
         share = 1 if self._sum_divides else 1 / self._group.size  # a plain sum could overflow
-        offset = 0
-        for index, parameter, size in zip(bucket, parameters, sizes, strict=True):
-            mean = buffer.as_strided(parameter.shape, self._strides[index], offset)
-            means[index] = mean
-            offset += size
-            gradient = self._ready.take(index)
-            if gradient is None:
-                mean.zero_()
-            elif gradient.is_sparse:
-                mean.zero_().add_(gradient.detach(), alpha=share)
-            elif self._sum_divides:
-                targets.append(mean)
-                sources.append(gradient.data)
-            else:
-                torch.div(gradient.data, self._group.size, out=mean)
-        if targets:
-            torch._foreach_copy_(targets, sources)
-        tail = buffer[offset:]
+        with torch.no_grad():
+            for index, mean in means.items():
+                gradient = self._parameters[index].grad
+                if gradient is None:
+                    mean.zero_()
+                elif gradient.is_sparse:
+                    mean.zero_().add_(gradient, alpha=share)
+                elif self._sum_divides:
+                    targets.append(mean)
+                    sources.append(gradient)
+                else:
+                    torch.div(gradient, self._group.size, out=mean)
+            if targets:
+                torch._foreach_copy_(targets, sources)
+        tail = buffer[places.size :]
         if flags:
             tail.copy_(torch.frombuffer(bytearray(flags), dtype=torch.uint8))
         return _Sent(means, self._group.start_sum(buffer, self._sum_divides), tail)
@@ -225,3 +232,13 @@ def _plan_buckets(parameters: Sequence[Tensor]) -> list[list[int]]:
         else:
             growing[dtype] = bucket, size
     return buckets + [bucket for bucket, _ in growing.values()]
+
+
+def _place(parameters: Sequence[Tensor], bucket: list[int]) -> _Places:
+    """Puts the gradients one after the other, each in the memory format of its parameter."""
+    views, offset = [], 0
+    for index in bucket:
+        meta = torch.empty_like(parameters[index], device="meta")
+        views.append((meta.shape, meta.stride(), offset))
+        offset += meta.numel()
+    return _Places(views, offset)

@@ -91,6 +91,7 @@ class FlatParameters:
         self.frozen = {clean_name(name): p for name, p in model.named_parameters() if not p.requires_grad}
         self.device = self.parameters[0].device
         self.sharded = any(map(is_sharded, model.parameters()))
+        self._fsdp_modules = _fsdp_modules(model) if self.sharded else []
         # empty_like() keeps memory formats such as channels_last.
         self._formats = [torch.empty_like(local(p), device="meta") for p in self.parameters]
         self.offsets = list(itertools.accumulate((f.numel() for f in self._formats), initial=header_size))
@@ -231,8 +232,11 @@ class FlatParameters:
         """Updates the vector from the parameters that do not alias it."""
         if self.segmented:
             self._follow_parameters()
+        if not self._copied:
+            return
+        tensors = self._local_tensors()
         for index in self._copied:
-            view, value = self.views[index], local(self.parameters[index])
+            view, value = self.views[index], tensors[index].data
             if value.dtype == torch.float32 or not keep_rounding_error:
                 view.copy_(value)
                 continue
@@ -248,13 +252,16 @@ class FlatParameters:
     def write(self) -> None:
         """Updates the parameters that do not alias the vector."""
         self.reshard()
+        if not self._copied:
+            return
+        tensors = self._local_tensors()
         for index in self._copied:
-            local(self.parameters[index]).copy_(self.views[index])
+            tensors[index].data.copy_(self.views[index])
 
     def reshard(self) -> None:
         """Drops the full parameters that FSDP2 caches after a forward pass, which would become stale."""
-        if self.sharded:
-            reshard(self.model)
+        for module in self._fsdp_modules:
+            module.reshard()
 
     def _view(self, vector: Tensor, index: int) -> Tensor:
         meta, part = self._formats[index], vector[self.offsets[index] : self.offsets[index + 1]]
@@ -266,12 +273,20 @@ class FlatParameters:
 
     def _follow_parameters(self) -> None:
         """Updates the segments after ``share_memory()`` or FSDP2 has reallocated a parameter."""
+        tensors = self._local_tensors() if self.sharded else self.views
+        addresses = list(map(Tensor.data_ptr, tensors))
+        if addresses == self._addresses:
+            return
+        self._addresses = addresses
         if self.sharded:
-            self.views = [local(parameter) for parameter in self.parameters]
-        addresses = [view.data_ptr() for view in self.views]
-        if addresses != self._addresses:
-            self._addresses = addresses
-            self.segments = [self.segments[0], *map(flatten, self.views)]
+            self.views = [tensor.data for tensor in tensors]
+        self.segments = [self.segments[0], *map(flatten, self.views)]
+
+    def _local_tensors(self) -> list[Tensor]:
+        """Returns the tensors that hold this process's part of each parameter, with no call per tensor."""
+        if not self.sharded:
+            return list(self.parameters)
+        return [getattr(parameter, "_local_tensor", parameter) for parameter in self.parameters]
 
     def _find_aliased(self) -> Iterator[int]:
         """Yields the parameters whose aliases would stop following them if they moved into the vector."""
@@ -306,9 +321,12 @@ class FlatParameters:
 
 def reshard(model: nn.Module) -> None:
     """Returns all FSDP2 modules to their sharded state."""
-    for module in model.modules():
-        if is_instance(module, "torch.distributed.fsdp.FSDPModule"):
-            module.reshard()  # type: ignore[operator]
+    for module in _fsdp_modules(model):
+        module.reshard()
+
+
+def _fsdp_modules(model: nn.Module) -> list[Any]:
+    return [module for module in model.modules() if is_instance(module, "torch.distributed.fsdp.FSDPModule")]
 
 
 def _shape_in_memory(tensor: Tensor) -> list[int]:

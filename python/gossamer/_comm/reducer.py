@@ -77,10 +77,13 @@ class Reducer:
         tensors = zip([0, *self._flat.offsets[:-1]], [self._vector, *self._views], strict=True)
         return [flatten(tensor) for offset, tensor in tensors if start <= offset < end]
 
+    @property
+    def collects_gradients(self) -> bool:
+        """Whether a backward pass should call ``collect_gradient()``."""
+        return bool(self._views) and not self._flat.sharded
+
     def collect_gradient(self, index: int, will_reduce: bool) -> None:
         """Takes a parameter's new gradient. With layerwise overlap, sends the buckets that are complete."""
-        if not self._views or self._flat.sharded:
-            return
         if self._was_sent(index):
             raise ConfigError(
                 f"{self._flat.names[index]} received another gradient after overlap='layerwise' sent it; "

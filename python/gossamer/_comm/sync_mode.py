@@ -1,6 +1,7 @@
 """What a step does with its gradients."""
 
 import enum
+import functools
 
 from .._core import Exchange, RunSettings
 
@@ -34,17 +35,17 @@ class SyncMode(enum.Enum):
             return cls.CORRECTED_GOSSIP
         return cls.GOSSIP
 
-    @property
+    @functools.cached_property
     def reduces_in_backward(self) -> bool:
         """Whether the gradients cover the batches of all peers when ``backward()`` returns."""
         return self in (SyncMode.EXACT_START, SyncMode.ALL_REDUCE, SyncMode.COMPRESSED_BUCKETS)
 
-    @property
+    @functools.cached_property
     def exchanges_in_step(self) -> bool:
         """Whether the algorithm takes the unscaled and clipped local gradients, exactly once per step."""
         return self in (SyncMode.GRADIENTS_IN_STEP, SyncMode.CORRECTED_GOSSIP)
 
-    @property
+    @functools.cached_property
     def gossips(self) -> bool:
         """Whether each peer updates its own model, which the step then mixes."""
         return self in (SyncMode.CORRECTED_GOSSIP, SyncMode.GOSSIP)

@@ -84,7 +84,8 @@ class WeightLoadTracker:
 
     def check(self) -> None:
         """Resets the algorithm if the weights were replaced. Collective, but only after they were loaded."""
-        self.forget_undone_loads()
+        if self._loads:
+            self.forget_undone_loads()
         if self._loads and not self._has_state:
             self._comm.accept_model()
         elif (self._verify or self._loads) and self._changed_on_any_process():

@@ -150,7 +150,7 @@ class BufferSync:
 
     def end_step(self) -> None:
         self._has_seen_forward = False
-        if self._received is None and not self._comm.sync_mode.reduces_in_backward:
+        if self._needs_hooks and self._received is None and not self._comm.sync_mode.reduces_in_backward:
             self._needs_hooks = False
             self._hooks.close()
 

@@ -9,7 +9,7 @@ from .._checks.privacy import require_local_gradients
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
 from .._comm.measures import measure_magnitudes
-from .._comm.ready_gradients import GradientStamp, ReadyGradients
+from .._comm.ready_gradients import GradientStamps, ReadyGradients
 from .._comm.reducer import ExactReducer, Reducer
 from .._comm.sync_mode import SyncMode
 from .._comm.tensors import stored_values
@@ -28,33 +28,33 @@ class GradientHistory:
 
     def __init__(self, comm: Communicator) -> None:
         self._parameters = comm.flat.parameters
-        self._stamps = [GradientStamp(parameter) for parameter in self._parameters]
+        self._indices = range(len(self._parameters))
+        self._stamps = GradientStamps(self._parameters)
+        self.remember()
 
     def remember(self) -> None:
-        GradientStamp.renew(self._stamps)
+        self._stamps.renew(self._indices)
 
     def present(self) -> set[int]:
         """Returns the indices of the parameters that had a gradient."""
-        return {index for index, stamp in enumerate(self._stamps) if stamp.had_gradient}
+        return self._stamps.present()
 
     def any_written(self) -> bool:
         """Returns whether the script has assigned a gradient, or modified one in place."""
-        pairs = zip(self._parameters, self._stamps, strict=True)
-        return any(parameter.grad is not None and stamp.is_changed() for parameter, stamp in pairs)
+        return bool(self._written())
 
     def assigned(self, indices: Collection[int]) -> bool:
         """Like ``any_written()``, but ignores the other parameters' gradients if they are merely cleared."""
-        used = set(indices)
-        for index, (parameter, stamp) in enumerate(zip(self._parameters, self._stamps, strict=True)):
-            if parameter.grad is None or not stamp.is_changed():
-                continue
-            if index in used or not stamp.is_cleared():
-                return True
-        return False
+        written = self._written()
+        return not written.isdisjoint(indices) or self._stamps.cleared(written) != written
+
+    def _written(self) -> set[int]:
+        changed = self._stamps.changed(self._indices)
+        return {index for index in changed if self._parameters[index].grad is not None}
 
     def replaced(self, indices: Iterable[int]) -> set[int]:
         """Returns those of the parameters whose ``grad`` is another object now."""
-        return {index for index in indices if self._stamps[index].is_replaced()}
+        return self._stamps.replaced(indices)
 
     def cleared(self, accumulated: int | None = None) -> set[int]:
         """Returns the indices of the parameters whose gradients the script has cleared.
@@ -62,12 +62,13 @@ class GradientHistory:
         Args:
             accumulated: A parameter that has just received the first gradient of a new backward pass.
         """
-        others = self.present() - {accumulated}
-        cleared = {index for index in others if self._stamps[index].is_cleared()}
-        if accumulated is None or not self._stamps[accumulated].had_gradient:
+        present = self.present()
+        others = present - {accumulated}
+        cleared = self._stamps.cleared(others)
+        if accumulated is None or accumulated not in present:
             return cleared
         # Its old value is gone, but any write besides autograd's shows that it was cleared with the others.
-        if (cleared or not others) and self._stamps[accumulated].is_changed(expected_writes=1):
+        if (cleared or not others) and self._stamps.changed([accumulated], expected_writes=1):
             cleared.add(accumulated)
         return cleared
 
@@ -119,6 +120,8 @@ class GradientSync:
         self.node = NodeBarriers(comm, guard, self._ready, self._early, estimators, self._reduce_for_others)
 
         self._sends = False  # whether the running backward pass sends gradients before its end
+        self._sends_own = False  # whether these go to an exact average, and not to the node's sum
+        self._collects = False  # whether the algorithm's reducer takes each gradient of that pass
         self._exchanged = False  # whether the algorithm has had this step's gradients; see SyncMode
         self._reported: set[Optimizer] = set()  # the optimizers whose gradients the runtime has compared
         self._unapplied: set[int] = set()  # the parameters whose reduced gradients still await their update
@@ -156,21 +159,28 @@ class GradientSync:
                 return PassKind.LOCAL
         return kind
 
-    def begin_backward(self, is_last: bool) -> None:
-        """Decides whether the pass sends gradients before its end. See ``TrainingStep.begin_backward()``."""
+    def begin_backward(self, is_last: bool) -> bool:
+        """Returns whether the pass must call ``gradient_ready()``. See ``TrainingStep.begin_backward()``."""
+        self._sends = self._sends_own = self._collects = False
+        if not self.needs_all_gradients:
+            return False
         reduces = self.communicates and self.pass_kind() is PassKind.SYNCED and self._state.completes_window
         # A hook must not wait for peers that may be blocked in a collective of their own backward pass.
         self._sends = reduces and is_last and not self._guard.may_block()
+        if self._reducer is self._exact_reducer:
+            self._sends_own = self._sends and not self._comm.node
+        else:
+            self._collects = self._algorithm_reducer.collects_gradients
+        return self._sends or self._collects
 
     def gradient_ready(self, index: int) -> None:
         """Takes a parameter's new gradient. If the pass is going to reduce, sends what is complete."""
-        reducer = self._reducer
         if self._sends:
             self._ready.add(index)
             self.node.gradient_ready(index)
-        if reducer is not self._exact_reducer:
-            reducer.collect_gradient(index, self._sends)
-        elif self._sends and not self._comm.node:  # a node's gradients come from its own sum instead
+        if self._collects:
+            self._algorithm_reducer.collect_gradient(index, self._sends)
+        elif self._sends_own:
             self._early.begin()
             self._early.take(self._early.own_gradient)
 

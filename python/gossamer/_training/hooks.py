@@ -52,7 +52,7 @@ class BackwardHooks:
     ) -> None:
         self._step = step
         self._task: int | None = None  # the pass that has reported the latest gradient
-        self._reports_gradients = False
+        self._report_gradient: Callable[[int], None] | None = None
         self._indices: set[int] = set()  # of the parameters that have received a gradient in this pass
         self._tasks: set[int] = set()  # autograd's graph tasks, one per pass, whose end will be reported
         self._callbacks: dict[int, weakref.ref[Any]] = {}  # by task, until it has reached its end
@@ -61,7 +61,8 @@ class BackwardHooks:
         self._merged_passes = 0  # how many have ended in such blocks, and are not yet reported
         self._has_merged = False  # whether a merged pass has ever been reported
         self._accumulates_twice = False  # whether a parameter has had several gradients in a merged pass
-        self._deferred = cleanup.enter_context(contextlib.ExitStack())
+        self._deferred: list[RemovableHandle] = []  # hooks that defer the end to an outer pass
+        cleanup.callback(self._remove_deferred)
         for index, parameter in enumerate(flat.parameters):
             hook = functools.partial(self._accumulated, index)
             cleanup.enter_context(parameter.register_post_accumulate_grad_hook(hook))
@@ -69,7 +70,7 @@ class BackwardHooks:
     def _accumulated(self, index: int, _: Tensor) -> None:
         if compiled_autograd.in_compiled_autograd_region:
             self._indices.add(index)
-        elif self._reports_gradients or is_dynamo_compiling() or _current_graph_task_id() != self._task:
+        elif self._report_gradient or is_dynamo_compiling() or _current_graph_task_id() != self._task:
             self._process(index)
         else:
             self._indices.add(index)
@@ -79,9 +80,10 @@ class BackwardHooks:
             return
         if self._merged_passes:
             self._accumulates_twice = True
-        if self._step.begin_backward(max(self._indices), self._merged_passes > 0, self._is_last_pass):
+        report = self._step.begin_backward(max(self._indices), self._merged_passes > 0, self._is_last_pass)
+        if report:
             for index in sorted(self._indices, reverse=True):
-                self._step.on_gradient(index)
+                report(index)
         self._end_pass()
 
     def forget_pass(self) -> None:
@@ -129,15 +131,15 @@ class BackwardHooks:
         self._indices.add(index)
         if _current_graph_task_id() != self._task:
             # Autograd drops the callbacks of a pass that fails, so this one is not nested in it.
-            if any(callback() is None for callback in self._callbacks.values()):
+            if self._callbacks and any(callback() is None for callback in self._callbacks.values()):
                 self.forget_pass()
             is_nested = self._task is not None
-            self._reports_gradients = self._step.begin_backward(index, is_nested, self._is_last_pass)
+            self._report_gradient = self._step.begin_backward(index, is_nested, self._is_last_pass)
             self._steps_before_pass = self._step.taken
             self._task = _current_graph_task_id()
             self._schedule()
-        if self._reports_gradients:
-            self._step.on_gradient(index)
+        if self._report_gradient:
+            self._report_gradient(index)
 
     def _schedule(self, *_: object) -> None:
         task = _current_graph_task_id()
@@ -159,7 +161,7 @@ class BackwardHooks:
             successors = [node for node, _ in outer.next_functions if node]
         if successors:
             for node in successors:
-                self._deferred.enter_context(node.register_prehook(torch.compiler.disable(self._schedule)))
+                self._deferred.append(node.register_prehook(torch.compiler.disable(self._schedule)))
             return
         self._end_pass()
 
@@ -170,11 +172,16 @@ class BackwardHooks:
             self._report_end()
 
     def _report_end(self) -> None:
-        self._deferred.close()
+        if self._deferred:
+            self._remove_deferred()
         self._tasks.clear()
         self.forget_pass()
         indices, self._indices = self._indices, set()
         self._step.end_backward(indices)
+
+    def _remove_deferred(self) -> None:
+        while self._deferred:
+            self._deferred.pop().remove()
 
 
 class _Role(enum.Enum):

@@ -135,7 +135,7 @@ def test_torch_connects_only_the_processes_of_a_node():
 
 
 def test_gathers_mixed_segments_in_their_own_types(monkeypatch):
-    monkeypatch.setattr("gossamer._comm.node.CHUNK_SIZE", 1024)
+    monkeypatch.setattr("gossamer._comm.segment_gather.CHUNK_SIZE", 1024)
     sizes = [5000, 3, 0, 1, 777, 12001] * 4
 
     def run():

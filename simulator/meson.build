@@ -28,4 +28,9 @@ lockstep_lib = static_library('gossamer_lockstep',
   'lockstep/rounds.cc',
   'lockstep/step_clock.cc',
   dependencies: trainer_dep, override_options: unity + ['optimization=2'])
-simulator_dep = declare_dependency(link_with: [lockstep_lib, simulator_lib], dependencies: trainer_dep)
+rules_lib = static_library('gossamer_rules',
+  'rules/rule_clock.cc',
+  'rules/rule_report.cc',
+  'rules/rule_settings.cc',
+  dependencies: trainer_dep, override_options: control_code)
+simulator_dep = declare_dependency(link_with: [rules_lib, lockstep_lib, simulator_lib], dependencies: trainer_dep)

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from . import plot
     from ._comm.device import local_device
     from ._comm.node import node_group
+    from ._experiments.rules.peer import Peer
     from ._experiments.sweep.driver import sweep
     from ._optim.optimizers import register_optimizer
     from ._runtime.partition import partition
@@ -46,6 +47,7 @@ __all__ = [
     "GossipDataParallel",
     "Links",
     "Neighbours",
+    "Peer",
     "PeerLostError",
     "QueueFullError",
     "Results",
@@ -73,6 +75,7 @@ _LAZY_MODULES = {
     "GossipDataParallel": "._training.parallel",
     "Links": "._runtime.topology",
     "Neighbours": "._runtime.topology",
+    "Peer": "._experiments.rules.peer",
     "partition": "._runtime.partition",
     "Session": "._runtime.session",
     "Topology": "._runtime.topology",

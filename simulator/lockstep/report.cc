@@ -9,6 +9,7 @@
 #include "runtime/config/check_run.h"
 #include "runtime/monitoring/collector/speed_advisor.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
+#include "simulator/lockstep/costs.h"
 
 namespace gossamer::sim {
 namespace {
@@ -101,14 +102,8 @@ void LockstepReport::warn_about_drift(const std::string& warning) {
 }
 
 void LockstepReport::add_costs(PeerSummary& summary) const {
-  const PeerCosts& costs = setup_.clock.costs(summary.peer);
   summary.host = kSimulatedHost;
-  summary.bytes_sent = costs.bytes_sent;
-  summary.bytes_received = costs.bytes_received;
-  summary.wall_s = seconds(costs.elapsed());
-  summary.compute_s = seconds(costs.computed);
-  summary.wait_s = seconds(costs.waited);
-  summary.phases[std::string(phase_name(RunPhase::training))] = summary.wall_s;
+  add_to_summary(setup_.clock.costs(summary.peer), summary);
 }
 
 // Returns the reports from which a real run finds its bottleneck, with means over all steps.
@@ -128,26 +123,10 @@ std::map<PeerId, StatusReport> LockstepReport::describe_speeds() const {
   return reports;
 }
 
-// The job ends with the last step of the slowest peer.
 Accounts LockstepReport::accounts() const {
-  Duration end{};
-  for (PeerId peer = 0; peer < peers_; ++peer)
-    end = std::max(end, setup_.clock.costs(peer).started + setup_.clock.costs(peer).elapsed());
-  Accounts all{.age_s = seconds(end)};
-  for (PeerId peer = 0; peer < peers_; ++peer) {
-    const PeerCosts& costs = setup_.clock.costs(peer);
-    Account account{.peer = peer,
-                    .bytes_sent = costs.bytes_sent,
-                    .bytes_received = costs.bytes_received,
-                    .micro_batches = setup_.steps * setup_.run.trainer.gradient_accumulation_steps,
-                    .last_step = setup_.steps};
-    account.seconds_of(TimeUse::start) = seconds(costs.started);
-    account.seconds_of(TimeUse::computing) = seconds(costs.computed);
-    account.seconds_of(TimeUse::waiting) = seconds(costs.waited);
-    account.seconds_of(TimeUse::finish) = seconds(end - costs.started - costs.elapsed());
-    all.processes.push_back(account);
-  }
-  return all;
+  std::vector<PeerCosts> costs;
+  for (PeerId peer = 0; peer < peers_; ++peer) costs.push_back(setup_.clock.costs(peer));
+  return accounts_of(costs, setup_.steps, setup_.steps * setup_.run.trainer.gradient_accumulation_steps);
 }
 
 Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const Evaluation& average,

@@ -51,7 +51,7 @@ def launch(
             Or a ``Task``.
         peers: Number of processes. The default is the size of the ``topology`` argument if it has one, or
             else 4.
-        params: Keyword arguments for ``function``.
+        params: Keyword arguments for ``function``, or for a task's rule.
         seed: Seeds the peers' generators, each differently, and sets the config key ``seed``.
         config: A config file that replaces all settings of the function's ``join()`` call.
         out: Directory that keeps the report and the models. By default, it is the ``out`` that the
@@ -86,6 +86,8 @@ def launch(
     import_generators()
 
     def train(directory: Path) -> dict[int, Any]:
+        if callable(settings.get("algorithm")):
+            return _launch_rule(run, progress, directory)
         if isinstance(function, Task):
             task = TaskRun(function, run, simulated=False)
             task.prepare(directory)
@@ -103,6 +105,13 @@ def launch(
         return dict(enumerate(values))
 
     return run.collect(train)
+
+
+def _launch_rule(run: Run, progress: bool | None, directory: Path) -> dict[int, Any]:
+    from .rules.run import RuleRun  # imports PyTorch
+
+    rule = RuleRun(run, simulated=False)
+    return rule.launch(rule.prepare(directory), functools.partial(launch, progress=progress), directory)
 
 
 def _reject_finished_run(out: StrPath) -> None:

@@ -19,7 +19,17 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NoReturn, TextIO
 
-from .._core import ErrorCode, Network, Options, PeerNames, Simulation, Terminated, add_late_values, exit_code
+from .._core import (
+    ErrorCode,
+    Network,
+    Options,
+    PeerNames,
+    RuleClock,
+    Simulation,
+    Terminated,
+    add_late_values,
+    exit_code,
+)
 from .._core import SimulatedProcess as NativeSimulatedProcess
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core, use_peer_names
@@ -66,14 +76,14 @@ def simulate(
 
     A ``Task`` is many times faster, because one call computes the gradients of many peers, and because a
     synchronous run without faults advances in lockstep, on all cores. Its settings include the section
-    ``trainer``.
+    ``trainer``. Its ``algorithm`` may be a rule: your own function for one peer, which ``Peer`` describes.
 
     Args:
         function: Trains one peer, using ``join()``, ``GossipDataParallel`` or ``Session`` once. Or a
             ``Task``.
         peers: Number of peers. The default is the size of the ``topology`` argument if it has one, or else 4.
-        params: Keyword arguments for ``function``. The peers' copies of an array or CPU tensor share its
-            memory until they modify it.
+        params: Keyword arguments for ``function``, or for a task's rule. The peers' copies of an array or CPU
+            tensor share its memory until they modify it.
         network: Latencies, bandwidths, step time and stragglers, as a network file or a dict with its keys.
         faults: Message loss, pauses, crashes and restarts, as a faults file or a dict with its keys.
         seed: Seeds the peers' generators, each differently, and sets the config key ``seed``.
@@ -100,6 +110,11 @@ def simulate(
     conditions = {"network": network or "default", "faults": faults}
     run = Run(function, peers, params, seed, config, out, force, settings, conditions)
     status = _StatusLine(run.peers, sys.stderr if shows_progress(progress) else None)
+    if callable(settings.get("algorithm")):
+        on_engine = functools.partial(simulate, network=network, faults=faults, progress=progress)
+        return run.collect(
+            functools.partial(_simulate_rule, run, load_network(network, faults), on_engine, status)
+        )
     if isinstance(function, Task):
         task = TaskRun(function, run, simulated=True)
         return run.collect(
@@ -135,6 +150,21 @@ def _simulate_task(
         task.prepare(directory)
         task.simulate(network, directory, status.announce, status.update)
     return {}
+
+
+def _simulate_rule(
+    run: Run, network: Network, on_engine: Callable[..., Results], status: _StatusLine, directory: Path
+) -> dict[int, Any]:
+    from .rules.run import RuleRun  # imports PyTorch
+
+    rule = RuleRun(run, simulated=True)
+    config = rule.prepare(directory)
+    if obstacle := RuleClock.obstacle(config, network):
+        status.announce(f"simulating each peer by itself on the engine, because {obstacle}")
+        return rule.simulate_on_engine(config, on_engine, directory)
+    status.announce("simulating in lockstep")
+    with _isolate(run), contextlib.closing(status):
+        return rule.simulate_in_lockstep(config, network, directory, status.update)
 
 
 def _has_interruptions(results: Results) -> bool:

@@ -1,0 +1,254 @@
+// What a rule (gossamer/_experiments/rules) needs from the runtime: its graphs, codecs, clock and report.
+#include <nanobind/stl/unique_ptr.h>
+
+#include <algorithm>
+#include <cstring>
+
+#include "base/random.h"
+#include "gossip/mixers/mixers.h"
+#include "python/binding.h"
+#include "python/task_config.h"
+#include "runtime/monitoring/collector/interval_metrics.h"
+#include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/state/sketch_queue.h"
+#include "simulator/rules/rule_clock.h"
+#include "simulator/rules/rule_report.h"
+#include "simulator/rules/rule_settings.h"
+#include "trainer/loop_rules.h"
+
+namespace gossamer {
+namespace {
+
+template <class T, std::size_t kDimensions>
+using RuleArray = nb::ndarray<T, nb::ndim<kDimensions>, nb::c_contig, nb::device::cpu>;
+
+template <class Array>
+auto elements_of(const Array& array) {
+  return std::span(array.data(), array.size());
+}
+
+template <class Matrix>
+auto row_of(const Matrix& matrix, std::size_t row) {
+  return elements_of(matrix).subspan(row * matrix.shape(1), matrix.shape(1));
+}
+
+// What a rule's peers derive from the config.
+class RulePlan {
+ public:
+  RulePlan(const TaskConfig& config, std::uint64_t steps)
+      : run(config.run),
+        topology(value_or_raise(make_topology(run.topology))),
+        intervals({.interval_steps = run.report.interval_steps, .total_steps = steps}, nullptr) {}
+
+  auto edges(Round round) const {
+    std::vector<PeerId> receivers;
+    std::vector<PeerId> senders;
+    std::vector<double> weights;
+    std::vector<double> self_weights;
+    for (PeerId peer = 0; peer < topology->peer_count(); ++peer) {
+      const Neighbourhood edges = topology->at(round, peer);
+      self_weights.push_back(edges.self_weight);
+      for (const Edge& edge : edges.in) {
+        receivers.push_back(peer);
+        senders.push_back(edge.peer);
+        weights.push_back(edge.weight);
+      }
+    }
+    return std::tuple(receivers, senders, weights, self_weights);
+  }
+
+  Result<std::vector<double>> sketch(const RuleArray<float, 2>& models, std::uint64_t step) const {
+    std::vector<double> all;
+    SketchQueue queue(nullptr);
+    for (std::size_t row = 0; row < models.shape(0); ++row) {
+      GOSSAMER_TRY(queue.push(row_of(models, row), mix_seed(run.seeds.exchange, step)));
+      GOSSAMER_TRY_ASSIGN(const SketchQueue::Sketches ready, queue.take(/*wait=*/true));
+      all.insert(all.end(), ready.front().begin(), ready.front().end());
+    }
+    return all;
+  }
+
+  const RunConfig run;
+  const std::unique_ptr<Topology> topology;
+  const IntervalMetrics intervals;  // only says when a record is due
+};
+
+// The codec of a run, for vectors that consist of the same tensors.
+class RuleCodec {
+ public:
+  RuleCodec(const TaskConfig& config, const std::vector<TensorShape>& shapes)
+      : codec_(value_or_raise(make_compressor(config.run.compression))) {
+    setup_.seed = config.run.seeds.exchange;
+    for (const TensorShape& shape : shapes) layout_.add(std::to_string(layout_.tensors().size()), shape);
+    payload_ = AlignedBuffer<std::byte>(aligned(codec_->capacity(layout_)));
+  }
+
+  std::vector<nb::bytes> encode(const RuleArray<float, 2>& values, PeerId first, Round round,
+                                std::uint32_t index) {
+    if (values.shape(1) != layout_.size()) throw nb::value_error("the vectors do not match the shapes");
+    std::vector<nb::bytes> payloads;
+    for (PeerId row = 0; row < values.shape(0); ++row) {
+      const std::uint64_t seed = codec_seed(setup_, {.round = round, .self = first + row}, index);
+      const std::size_t used =
+          value_or_raise(codec_->encode(stream_, row_of(values, row), layout_, seed, payload_.span()));
+      decode_first(used, row_of(values, row));
+      payloads.emplace_back(payload_.span().data(), used);
+    }
+    return payloads;
+  }
+
+  void decode(const RuleArray<const std::uint8_t, 1>& payload, const RuleArray<float, 1>& values) {
+    if (values.size() != layout_.size() || payload.size() > payload_.span().size())
+      throw nb::value_error("the payload or the vector does not match the shapes");
+    std::memcpy(payload_.span().data(), payload.data(), payload.size());
+    decode_first(payload.size(), elements_of(values));
+  }
+
+ private:
+  void decode_first(std::size_t bytes, std::span<float> values) {
+    const WeightedPayload one{payload_.span().first(bytes)};
+    value_or_raise(codec_->decode(stream_, {&one, 1}, layout_, {.target = DecodeTo::assign, .out = values}));
+  }
+
+  std::unique_ptr<Compressor> codec_;
+  MixerSetup setup_;  // has only the seed
+  Layout layout_;
+  Stream stream_;
+  AlignedBuffer<std::byte> payload_;
+};
+
+void bind_rule_plan(nb::module_& module) {
+  nb::class_<RulePlan>(module, "RulePlan", "What a rule's peers derive from the config.")
+      .def(nb::init<const TaskConfig&, std::uint64_t>(), "config"_a, "steps"_a)
+      .def_prop_ro("peers", [](const RulePlan& self) { return self.topology->peer_count(); })
+      .def_prop_ro(
+          "period", [](const RulePlan& self) { return self.topology->period(); },
+          "The rounds after which the graphs repeat, or 0.")
+      .def_prop_ro("seed", [](const RulePlan& self) { return self.run.seeds.exchange; })
+      .def_prop_ro("has_codec",
+                   [](const RulePlan& self) { return self.run.compression.codec != CodecId::none; })
+      .def_prop_ro("sets_learning_rate",
+                   [](const RulePlan& self) {
+                     const TrainerOptions& training = self.run.trainer;
+                     return training.optimizer.learning_rate != OptimizerOptions().learning_rate ||
+                            training.schedule.kind != "constant" || training.schedule.warmup_epochs > 0;
+                   })
+      .def_prop_ro("saves_models", [](const RulePlan& self) { return self.run.report.save_models; })
+      .def("edges", &RulePlan::edges, "round"_a,
+           "Returns the receivers, senders and weights of the edges in that order, and the self weights.")
+      .def(
+          "is_record_due", [](const RulePlan& self, std::uint64_t step) { return self.intervals.due(step); },
+          "step"_a)
+      .def(
+          "is_evaluation_due",
+          [](const RulePlan& self, double epoch, double last_epoch) {
+            return is_evaluation_due(self.run.report, epoch, last_epoch);
+          },
+          "epoch"_a, "last_epoch"_a)
+      .def(
+          "sketch",
+          [](const RulePlan& self, const RuleArray<float, 2>& models, std::uint64_t step) {
+            const std::vector<double> all = value_or_raise(self.sketch(models, step));
+            return nb::bytearray(all.data(), all.size() * sizeof(double));
+          },
+          "models"_a.noconvert(), "step"_a, "Returns the float64 sketches of the rows, which are linear.");
+
+  nb::class_<RuleCodec>(module, "RuleCodec", "The codec of a run, for vectors of tensors with these shapes.")
+      .def(nb::init<const TaskConfig&, const std::vector<TensorShape>&>(), "config"_a, "shapes"_a)
+      .def("encode", &RuleCodec::encode, "values"_a.noconvert(), "first"_a, "round"_a, "index"_a,
+           "Takes a row for each peer from ``first`` on, and returns their payloads. The rows become what "
+           "those decode to. ``index`` tells apart the payloads of one round.")
+      .def("decode", &RuleCodec::decode, "payload"_a, "values"_a.noconvert());
+}
+
+void bind_rule_clock(nb::module_& module) {
+  using sim::PeerCosts;
+  using sim::RuleClock;
+  using Column = RuleArray<const std::int64_t, 1>;
+  nb::class_<PeerCosts>(module, "PeerCosts", "What a peer has spent. The times are in seconds.")
+      .def(
+          "__init__",
+          [](PeerCosts* self, double computed, double waited, std::uint64_t sent, std::uint64_t received) {
+            new (self) PeerCosts{.computed = from_seconds(computed),
+                                 .waited = from_seconds(waited),
+                                 .bytes_sent = sent,
+                                 .bytes_received = received};
+          },
+          "computed"_a, "waited"_a, "bytes_sent"_a, "bytes_received"_a);
+  nb::class_<RuleClock>(module, "RuleClock", "See simulator/rules/rule_clock.h.")
+      .def_static(
+          "obstacle",
+          [](const TaskConfig& config, const NetworkModel& network) {
+            return sim::obstacle_to_rule_clock(config.run, network.options, network.faults);
+          },
+          "config"_a, "network"_a)
+      .def_static(
+          "create",
+          [](const TaskConfig& config, const NetworkModel& network, std::size_t parameters) {
+            return value_or_raise(RuleClock::create(config.run, network.options, parameters));
+          },
+          "config"_a, "network"_a, "parameters"_a)
+      .def("compute", &RuleClock::compute)
+      .def(
+          "exchange",
+          [](RuleClock& self, const Column& senders, const Column& receivers, const Column& sizes) {
+            value_or_raise(self.exchange(elements_of(senders), elements_of(receivers), elements_of(sizes)));
+          },
+          "senders"_a, "receivers"_a, "sizes"_a)
+      .def("end_step", &RuleClock::end_step, "is_marked"_a)
+      .def("take_marks", &RuleClock::take_marks)
+      .def("finish", &RuleClock::finish)
+      .def_prop_ro("seconds", [](const RuleClock& self) { return seconds(self.elapsed()); });
+}
+
+void bind_rule_report(nb::module_& module) {
+  using sim::RuleRecord;
+  using sim::RuleReport;
+  using sim::RuleResult;
+  using Columns = std::map<std::string, std::vector<double>>;
+  nb::class_<RuleRecord>(module, "RuleRecord", "See simulator/rules/rule_report.h.")
+      .def(nb::init<std::uint64_t, Round, double, double, std::vector<sim::PeerCosts>, std::vector<double>,
+                    std::vector<bool>, Columns>(),
+           "step"_a, "round"_a, "epoch"_a, "learning_rate"_a, "costs"_a, "losses"_a, "excluded"_a,
+           "values"_a);
+  nb::class_<RuleReport>(module, "RuleReport", "See simulator/rules/rule_report.h.")
+      .def_static(
+          "open",
+          [](const TaskConfig& config, const std::string& out, std::size_t parameters,
+             const std::string& transport, const std::string& host) {
+            return value_or_raise(RuleReport::open({config.run, out, parameters, transport, host}));
+          },
+          "config"_a, "out"_a, "parameters"_a, "transport"_a, "host"_a)
+      .def_static(
+          "model_file", [](std::optional<PeerId> peer) { return peer ? model_file_name(*peer) : kModelFile; },
+          "peer"_a.none(), "Returns the name of the file with a peer's model, or with the averaged one.")
+      .def(
+          "add",
+          [](RuleReport& self, const RuleRecord& record, const RuleArray<const double, 2>& sketches,
+             const std::vector<double>& samples) {
+            value_or_raise(self.add(record, elements_of(sketches), samples));
+          },
+          "record"_a, "sketches"_a, "samples"_a)
+      .def(
+          "finish",
+          [](RuleReport& self, const RuleRecord& last, std::vector<std::uint64_t> samples,
+             std::vector<double> distances, std::uint64_t gradients, std::map<std::string, double> average) {
+            const RuleResult result{std::move(samples), std::move(distances), gradients, std::move(average)};
+            value_or_raise(self.finish(last, result));
+          },
+          "last"_a, "samples"_a, "distances"_a, "gradients"_a, "average"_a)
+      .def("close", &RuleReport::close);
+}
+
+}  // namespace
+
+void bind_rules(nb::module_& module) {
+  module.def(
+      "check_rule_config", [](const TaskConfig& config) { value_or_raise(sim::check_rule_run(config.run)); },
+      "config"_a, "Validates the config of a rule. Refuses the settings that a rule would ignore.");
+  bind_rule_plan(module);
+  bind_rule_clock(module);
+  bind_rule_report(module);
+}
+
+}  // namespace gossamer

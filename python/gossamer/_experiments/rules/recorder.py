@@ -1,0 +1,152 @@
+"""Collects what the peers of this process have computed and reported, and makes their records."""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+import numpy
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from ..._core import ErrorCode, RulePlan
+from ..._runtime.errors import ConfigError, Error, from_core
+
+if TYPE_CHECKING:
+    from ..task_stacked import StackedTask
+
+Floats = NDArray[numpy.float64]
+
+
+@dataclasses.dataclass
+class Models:
+    """The stacked weights and buffers."""
+
+    weights: Tensor
+    buffers: dict[str, Tensor]
+
+
+@dataclasses.dataclass
+class Ending:
+    """What the rule has done in the whole run, which is the same on all peers."""
+
+    gradients: int = 0
+    has_compressed: bool = False
+    has_read_lr: bool = False
+
+
+@dataclasses.dataclass
+class Record:
+    """The state of some peers after a step. The arrays are stacked.
+
+    Attributes:
+        losses: The means since the previous record.
+        samples: For how many the peers have computed gradients since then.
+        sketches: From which the report estimates the distance between the models.
+        values: The evaluation of the local models, if any, and the rule's metrics.
+        models: Only if their average is to be evaluated.
+        ending: Only in the last record.
+    """
+
+    step: int
+    round: int
+    learning_rate: float
+    losses: Floats
+    samples: Floats
+    sketches: Floats
+    excluded: NDArray[numpy.bool_]
+    values: dict[str, Floats]
+    models: Models | None
+    ending: Ending | None
+
+
+class Recorder:
+    """``shares_models`` says whether the records with an evaluation have the models, or only the last one."""
+
+    def __init__(self, task: StackedTask, plan: RulePlan, ranks: range, shares_models: bool) -> None:
+        self._task, self._plan, self._ranks, self._shares_models = task, plan, ranks, shares_models
+        self._weights = torch.empty(
+            len(ranks), task.model.size, dtype=task.model.dtype, device=task.model.device
+        )
+        self._excluded = numpy.zeros(len(ranks), dtype=bool)
+        self._has_reported = False
+        self._metrics: dict[str, Tensor] = {}
+        self._previous_metrics: set[str] = set()
+        self._last_record_step = 0
+        self._losses: list[Floats] = []
+        self._samples = numpy.zeros(len(ranks))
+
+    def add_losses(self, losses: Tensor, samples: Floats, step: int) -> None:
+        """Takes the losses of a gradient. Raises Error if training has diverged."""
+        values = losses.cpu().double().numpy()
+        self._require_finite(numpy.isfinite(values), "the loss", step)
+        self._losses.append(values)
+        self._samples += samples
+
+    def report(self, weights: Tensor, excluded: Tensor, metrics: Mapping[str, Tensor]) -> None:
+        """Takes copies, because the rule may go on to change its tensors in place."""
+        self._weights.copy_(weights)
+        self._excluded = excluded.cpu().numpy().copy()
+        self._metrics |= {name: value.clone() for name, value in metrics.items()}
+        self._has_reported = True
+
+    def end_step(self, step: int, round: int, ending: Ending | None) -> Record | None:
+        """Returns the record of the step with this number from 1, if it has one."""
+        if not self._has_reported:
+            raise ConfigError(
+                f"the rule has not reported its model in step {step}; call peer.report(x) in every iteration "
+                "of peer.steps()"
+            )
+        metrics, self._metrics, self._has_reported = self._metrics, {}, False
+        # A metric that the rule computes only now and then would otherwise miss most records.
+        has_new_metrics = not self._previous_metrics.issuperset(metrics)
+        self._previous_metrics = set(metrics)
+        if not (ending or has_new_metrics or self._plan.is_record_due(step)):
+            return None
+
+        sketches = self._sketch(step)
+        self._require_finite(numpy.isfinite(sketches).all(axis=1), "the model", step)
+        values = {name: value.cpu().double().numpy() for name, value in metrics.items()}
+        epochs = (each / self._task.steps_per_epoch for each in (step, self._last_record_step))
+        models = None
+        if ending or self._plan.is_evaluation_due(*epochs):
+            values |= self._evaluate(is_final=ending is not None)
+            if ending or self._shares_models:
+                buffers = {name: value.clone() for name, value in self._task.buffers.items()}
+                models = Models(self._weights if ending else self._weights.clone(), buffers)
+
+        losses = numpy.mean(self._losses, axis=0) if self._losses else numpy.full(len(self._ranks), math.nan)
+        samples = self._samples
+        self._last_record_step, self._losses, self._samples = step, [], numpy.zeros_like(samples)
+        rate = self._task.learning_rate(step)
+        return Record(step, round, rate, losses, samples, sketches, self._excluded, values, models, ending)
+
+    def _evaluate(self, is_final: bool) -> dict[str, Floats]:
+        rows = self._task.evaluate(self._weights, is_final)
+        return {name: numpy.array([row[name] for row in rows], dtype=float) for name in rows[0]}
+
+    def _sketch(self, step: int) -> Floats:
+        """Sketches are linear, so that of float64 weights is the sum of those of two float32 parts."""
+        rounded = self._weights.float()
+        parts = (
+            [rounded]
+            if rounded.dtype == self._weights.dtype
+            else [rounded, (self._weights - rounded).float()]
+        )
+        sketches = [numpy.frombuffer(self._plan.sketch(part.cpu().numpy(), step)) for part in parts]
+        total: Floats = numpy.sum(sketches, axis=0)
+        return total.reshape(len(self._ranks), -1)
+
+    def _require_finite(self, is_finite: NDArray[numpy.bool_], what: str, step: int) -> None:
+        is_fine = is_finite | self._excluded
+        if not is_fine.all():
+            raise _diverged(
+                f"{what} of peer {self._ranks[int(is_fine.argmin())]} is not finite in step {step}"
+            )
+
+
+def _diverged(cause: str) -> Error:
+    return from_core(ErrorCode.DIVERGED, f"{cause}; use a smaller learning rate, or check the rule".encode())

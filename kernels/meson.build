@@ -8,7 +8,7 @@ if get_option('b_sanitize').contains('address') and cpp.get_id() == 'gcc'
 endif
 kernel_loops_sources = files('convert.cc', 'damping.cc', 'low_rank.cc', 'positions.cc', 'scalar/factors.cc',
   'scalar/kernels.cc', 'scalar/reference.cc', 'select.cc', 'simd/kernels.cc', 'sketch.cc')
-kernel_loops_sources += files('factored_moments.cc', 'gradient_sketch.cc')
+kernel_loops_sources += files('clipping.cc', 'factored_moments.cc', 'gradient_sketch.cc', 'samples.cc')
 kernel_loops_lib = static_library('gossamer_kernel_loops', kernel_loops_sources,
   override_options: kernel_loops_options, cpp_args: kernel_loops_args,
   include_directories: root_inc, dependencies: [base_dep, hwy_dep.as_system()])

@@ -1,6 +1,8 @@
 // Binds _core.UpdateRule and _core.UpdateStatistics, with the values that they take and return.
+#include "kernels/clipping.h"
 #include "kernels/device/stream.h"
 #include "kernels/gradient_sketch.h"
+#include "kernels/samples.h"
 #include "python/python_worker.h"
 #include "runtime/worker/update/update_rule.h"
 
@@ -52,9 +54,36 @@ class PythonUpdateRule {
     });
   }
 
-  Clipping clip(const ClippingCall& call, const TensorIndices& tensors, const HostFloats& measured) {
-    const HostValues values = share_statistic(measured);
-    return owner_.call([&](Worker&) { return rule_.batch().clip(call, tensors, values); });
+  void decide(std::uintptr_t plan, std::uintptr_t squared_norm, std::uintptr_t decision) {
+    launch([&](Stream& stream) {
+      decide_clipping(stream, reinterpret_cast<const device::ClippingPlan*>(plan),
+                      reinterpret_cast<const float*>(squared_norm),
+                      reinterpret_cast<device::ClippingDecision*>(decision));
+    });
+  }
+
+  void save(std::uintptr_t decision, const AddressRange& parts, const AddressRange& saved) {
+    launch([&](Stream& stream) {
+      save_spike(stream, reinterpret_cast<const device::ClippingDecision*>(decision),
+                 span_at<const device::GradientPart>(parts), span_at<std::uint16_t>(saved));
+    });
+  }
+
+  Clipping settle(const std::string& name, double max_norm, const HostFloats& sketch,
+                  const std::tuple<float, float, float>& decision) {
+    const HostValues values = share_statistic(sketch);
+    const auto [norm, factor, is_spike] = decision;
+    const device::ClippingDecision decided{norm, factor, is_spike};
+    return owner_.call([&](Worker&) { return rule_.batch().settle(name, max_norm, values.span, decided); });
+  }
+
+  void sample(const AddressRange& arrays, const AddressRange& result, bool on_host) {
+    const auto read = [&](Stream& stream) {
+      read_samples(stream, span_at<const device::SampledArray>(arrays), span_at<float>(result));
+    };
+    if (!on_host) return launch(read);
+    Stream host;
+    read(host);
   }
 
   void observe_update(const ScaledUpdate& update, const HostFloats& values,
@@ -187,12 +216,21 @@ void bind_rule_results(nb::module_& module) {
           },
           "The estimate as a piecewise linear function of this peer's value: starts, weights and offsets.");
   nb::class_<ClippingCall, StatisticCall>(module, "ClippingCall", "A request for a gradient's squared norm.")
-      .def_rw("spike_limit", &ClippingCall::spike_limit, "A larger squared norm is a spike.")
-      .def_rw("node_estimate", &ClippingCall::node_estimate, "In a sharded node, local rank 0's estimate.");
-  nb::class_<Clipping>(module, "Clipping", "The result of ``UpdateRule.clip()``.")
+      .def_ro("max_norm", &ClippingCall::max_norm, "Infinite if the call only measures the norm.")
+      .def_ro("watches_spikes", &ClippingCall::watches_spikes, "Whether ``settle_clipping()`` must follow.")
+      .def_ro("may_settle_late", &ClippingCall::may_settle_late, "Whether that may be in the next step.")
+      .def_ro("spike_limit", &ClippingCall::spike_limit, "A larger squared norm is a spike.")
+      .def(
+          "plan",
+          [](const ClippingCall& call, double spike_norm) {
+            const device::ClippingPlan plan = call.plan(spike_norm);
+            return nb::bytearray(&plan, sizeof(plan));
+          },
+          "spike_norm"_a, "Returns the float64 values for ``decide_clipping()``.");
+  nb::class_<Clipping>(module, "Clipping", "The result of ``UpdateRule.settle_clipping()``.")
       .def_ro("norm", &Clipping::norm, "That of the peers' mean gradient.")
       .def_ro("factor", &Clipping::factor, "Multiplies this peer's gradient.")
-      .def_ro("is_spike", &Clipping::is_spike, "Whether the call has asked for the other peers' gradients.");
+      .def_ro("spike_share", &Clipping::spike_share, "For ``add_spike()``, or None without a spike.");
 }
 
 void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
@@ -211,9 +249,16 @@ void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
       "Begins to clip the gradients of these trainable parameters.");
   type.def("sketch_gradient", &Rule::sketch, "parts"_a, "size"_a, "seed"_a, "sums"_a,
            "See kernels/gradient_sketch.h. The arrays are given by address and length.");
+  type.def("decide_clipping", &Rule::decide, "plan"_a, "squared_norm"_a, "decision"_a,
+           "See kernels/clipping.h. The arguments are addresses.");
+  type.def("save_spike", &Rule::save, "decision"_a, "parts"_a, "saved"_a,
+           "See kernels/clipping.h. The arrays are given by address and length.");
+  type.def("settle_clipping", &Rule::settle, "name"_a, "max_norm"_a, "sketch"_a.noconvert(), "decision"_a,
+           "Offers a gradient's sketch to the other peers. Waits for theirs if it is a spike.");
   type.def(
-      "clip", &Rule::clip, "call"_a, "tensors"_a, "sketch"_a.noconvert(),
-      "Takes the squared norm and the sketch of these parameters' gradients. Waits if they are a spike.");
+      "decline_clipping",
+      [](Rule& self, const std::string& name) { value_or_raise(self.rule().batch().decline(name)); },
+      "name"_a, "Tells the peers that settle that call in this step not to wait for this one.");
   type.def(
       "begin_mean",
       [](Rule& self, const std::string& name, bool evaluating) {
@@ -226,7 +271,7 @@ void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
         self.rule().batch().observe(call, share_statistic(values));
       },
       "call"_a, "values"_a.noconvert(),
-      "Completes a call without ``clip()``. The array is read at the end of the next step.");
+      "Records this peer's values for later estimates. The array is read at the end of the next step.");
   type.def(
       "enter_barrier", [](Rule& self) { value_or_raise(self.rule().batch().enter_barrier()); },
       "Call it before anything within a step that all peers do, and that may wait for another process.");
@@ -259,6 +304,8 @@ void bind_multipliers(nb::class_<PythonUpdateRule>& type) {
         return positions;
       },
       "For each parameter, the first element, the stride and the size of its sample.");
+  type.def("read_samples", &Rule::sample, "arrays"_a, "result"_a, "on_host"_a,
+           "See kernels/samples.h. The arrays are given by address and length.");
   type.def(
       "scale",
       [](Rule& self, TensorIndices tensors, TensorIndices keys, const Normalization& normalization) {
@@ -321,6 +368,12 @@ void bind_statistics_state(nb::class_<PythonUpdateStatistics>& type) {
   type.def(
       "end_step", [](Statistics& self) { self.checked().end_step(); },
       "Reads the previous step's arrays of ``UpdateRule.observe_statistic()``.");
+  type.def(
+      "add_spike",
+      [](Statistics& self, const TensorIndices& tensors, double share) {
+        self.checked().add_spike(tensors, share);
+      },
+      "tensors"_a, "share"_a, "Adapts this step's multipliers for these parameters to a spike.");
   type.def(
       "forget", [](Statistics& self, std::uint32_t key) { self.checked().lr_scale().shadow().forget(key); },
       "key"_a, "Discards the multiplier of a parameter.");

@@ -4,6 +4,7 @@
 #include <cstdint>
 #include <variant>
 
+#include "kernels/device/clipping_kernels.h"
 #include "kernels/device/convert_kernels.h"
 #include "kernels/device/damping_kernels.h"
 #include "kernels/device/decode_kernels.h"
@@ -13,6 +14,7 @@
 #include "kernels/device/moment_kernels.h"
 #include "kernels/device/positions_kernels.h"
 #include "kernels/device/reference_kernels.h"
+#include "kernels/device/samples_kernel.h"
 #include "kernels/device/select_kernels.h"
 #include "kernels/device/sketch_kernels.h"
 #include "kernels/device/sparse_kernels.h"
@@ -46,7 +48,8 @@ using Work = std::variant<
     AddMomentFactors, ExpandMomentFactors,
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss,
-    SketchGradient>;
+    // The update rule.
+    SketchGradient, DecideClipping, SaveSpike, ReadSamples>;
 
 // Calls run(kernel). Encode and decode work is dispatched to the kernel for its element format (Code). Every
 // other work item is its own kernel.

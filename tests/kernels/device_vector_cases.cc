@@ -5,6 +5,7 @@
 #include <numeric>
 
 #include "kernels/buffer.h"
+#include "kernels/clipping.h"
 #include "kernels/compressor.h"
 #include "kernels/convert.h"
 #include "kernels/damping.h"
@@ -13,6 +14,7 @@
 #include "kernels/factored_moments.h"
 #include "kernels/gradient_sketch.h"
 #include "kernels/low_rank.h"
+#include "kernels/samples.h"
 #include "kernels/vector.h"
 #include "tests/kernels/device_cases.h"
 #include "tests/kernels/edge_cases.h"
@@ -679,6 +681,79 @@ std::string check_gradient_sketch(DeviceStream& stream) {
   return difference("gradient sketch", sketch_some_gradients(stream), sketch_some_gradients(host));
 }
 
+template <class T>
+Buffer<T> buffer_of(Stream& stream, const std::vector<T>& values) {
+  Buffer<T> buffer(&stream, values.size());
+  from_host<T>(&stream, values, buffer.span());
+  return buffer;
+}
+
+template <class T>
+std::vector<T> values_of(Stream& stream, const Buffer<T>& buffer) {
+  const OnHost<T> values(&stream, buffer.span());
+  return {values.span().begin(), values.span().end()};
+}
+
+std::vector<float> first_integers(std::size_t count) {
+  std::vector<float> values(count);
+  std::iota(values.begin(), values.end(), 0.0f);
+  return values;
+}
+
+std::string check_clipping(DeviceStream& stream) {
+  device::ClippingPlan plan{.max_norm = 2, .spike_limit = 100, .spike_norm = 1};
+  std::ranges::fill(plan.pieces, device::ClippingPlan::Piece{.start = 10, .weight = 0.25, .offset = 12});
+  plan.pieces[0] = {.weight = 0.25};
+  const auto plans = buffer_of<device::ClippingPlan>(stream, {plan});
+  const std::vector<float> values = first_integers(200);  // bf16 holds them exactly
+  const auto gradient = buffer_of(stream, values);
+  const std::size_t offsets[] = {3, kSumChunk};
+  const auto parts = buffer_of<device::GradientPart>(
+      stream, {{gradient.span().data(), offsets[0], 200, 0}, {gradient.span().data(), offsets[1], 200, 0}});
+
+  const float infinity = std::numeric_limits<float>::infinity();
+  const std::pair<float, device::ClippingDecision> cases[] = {
+      {4, {1, 1, 0}},
+      {16, {4, static_cast<float>(2 / (4 + 1e-6)), 0}},
+      {400, {std::sqrt(112.0f), static_cast<float>(1 / (20 + 1e-6)), 1}},
+      {infinity, {infinity, 0, 0}}};
+  for (const auto& [own, expected] : cases) {
+    const auto squared_norm = buffer_of<float>(stream, {own});
+    Buffer<device::ClippingDecision> decision(&stream, 1);
+    Buffer<std::uint16_t> saved(&stream, kSumChunk + 300);
+    decide_clipping(stream, plans.span().data(), squared_norm.span().data(), decision.span().data());
+    save_spike(stream, decision.span().data(), parts.span(), saved.span());
+
+    std::vector<std::uint16_t> codes(saved.size());
+    for (const std::size_t offset : offsets)
+      for (std::size_t i = 0; i < values.size(); ++i)
+        codes[offset + i] = std::bit_cast<std::uint32_t>(expected.is_spike * values[i]) >> 16;
+    const std::string found = difference("decision", values_of(stream, decision), std::vector{expected}) +
+                              difference("saved spike", values_of(stream, saved), codes);
+    if (!found.empty()) return found;
+  }
+  return {};
+}
+
+std::string check_samples(DeviceStream& stream) {
+  const auto values = buffer_of(stream, first_integers(200));
+  Buffer<std::uint16_t> codes(&stream, 200);
+  const VectorSegment segment[] = {{codes.span().data(), 0, 200, FloatType::bf16}};
+  write_view(stream, values.span(), VectorView(segment));
+
+  const auto bf16 = static_cast<std::uint64_t>(FloatType::bf16);
+  const auto arrays = buffer_of<device::SampledArray>(
+      stream,
+      {{.data = values.span().data(), .first = 1, .stride = 2, .count = 70},
+       {.offset = 70},
+       {.data = codes.span().data(), .type = bf16, .first = 141, .stride = 2, .count = 9, .offset = 70}});
+  Buffer<float> result(&stream, 79);
+  read_samples(stream, arrays.span(), result.span());
+  std::vector<float> expected = first_integers(79);
+  for (float& value : expected) value = 2 * value + 1;
+  return difference("strided samples", values_of(stream, result), expected);
+}
+
 }  // namespace
 
 std::vector<DeviceCase> vector_cases() {
@@ -693,6 +768,8 @@ std::vector<DeviceCase> vector_cases() {
           {"damping", check_damping},
           {"factored moments", check_factored_moments},
           {"gradient sketch", check_gradient_sketch},
+          {"clipping", check_clipping},
+          {"strided samples", check_samples},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};
 }

@@ -92,6 +92,8 @@ class LocalRescalingCheck(StepCheck):
     def gradients_clipped(self, clipping: Clipping) -> None:
         for index in self._watched.keys() & clipping.indices:
             self._watched[index][1].mul_(clipping.factor)
+        for index in self._watched.keys() & clipping.extended:
+            self._watch(index)
 
     def mean_estimated(self, mean: Mean) -> None:
         """Records the result, and the sum of the step's results, because a loop may divide by either."""

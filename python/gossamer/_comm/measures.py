@@ -2,14 +2,13 @@
 
 import array
 import math
-import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from .._core import UpdateRule, max_magnitude, read_strided
+from .._core import UpdateRule, max_magnitude
 from .communicator import Communicator
 from .tensors import in_order_of, is_dense, local, start_download, stored_values
 
@@ -18,55 +17,80 @@ _PART_FIELDS = 4  # of GradientPart in kernels/device/gradient_sketch_kernel.h
 _ELEMENTS_PER_WARP = 8192
 _MAX_WARPS = 8192  # about as many as an H100 runs at once; fewer would not hide the latency of its memory
 
-# The first position in a tensor's memory, the stride and the size of a sample.
-SamplePositions = tuple[int, int, int]
+
+def local_parts(tensors: Iterable[Any]) -> list[Any]:
+    """Replaces each DTensor with its shard. Unlike ``local()``, it takes no call for each tensor."""
+    return [getattr(tensor, "_local_tensor", tensor) for tensor in tensors]
 
 
-def sketch_gradients(comm: Communicator, gradients: Mapping[int, Tensor], seed: int) -> Tensor:
-    """Returns the squared norm of the gradients, followed by their sketch. See kernels/gradient_sketch.h.
+def upload(values: Any, dtype: torch.dtype, device: torch.device) -> Tensor:
+    """Copies an object with the buffer protocol to a GPU, without waiting for it."""
+    return torch.frombuffer(values, dtype=dtype).pin_memory().to(device, non_blocking=True)
+
+
+class GradientTable:
+    """Describes gradients to the kernels, by the address, offset, size and type of each contiguous part.
 
     Args:
         comm: The peer's communicator.
         gradients: Local ones, by the index of their parameter. The others count as zero.
-        seed: Selects the random directions.
+
+    Attributes:
+        indices: Those indices, in ascending order.
+        device: That of the kernels and their results. It is the CPU if the runtime cannot use the model's.
     """
-    flat = comm.flat
-    device = torch.device("cpu") if comm.stages_on_host else flat.device
 
-    # The kernel gets a table with the address, offset, size and type of each contiguous part of a gradient.
-    fields = array.array("q", [0] * _PART_FIELDS)  # starts with an empty part, because it must have one
-    alive = []  # keeps converted copies from being freed before the kernel has started
-    for index in sorted(gradients):
-        gradient, offset = gradients[index], flat.offsets[index]
-        if gradient.dtype not in FLOAT_TYPES:
-            gradient = gradient.float()
-        if gradient.device != device:
-            gradient = gradient.to(device)
-        if gradient.is_sparse:
-            values, rows = _sparse_parts(gradient.coalesce(), offset)
-            fields.frombytes(rows.numpy().tobytes())
-        else:
-            values = gradient
-            if type(values) is not Tensor or (values.shape, values.stride()) != flat.orders[index]:
-                values = _plain_array(gradient, flat.views[index])
-            fields.extend((values.data_ptr(), offset, values.numel(), FLOAT_TYPES[values.dtype]))
-        alive.append(values)
+    def __init__(self, comm: Communicator, gradients: Mapping[int, Tensor]) -> None:
+        flat = comm.flat
+        self._comm = comm
+        self.indices = sorted(gradients)
+        self.device = device = torch.device("cpu") if comm.stages_on_host else flat.device
 
-    size = flat.offsets[-1]
-    address, _ = fields.buffer_info()
-    if comm.cuda_device is None:
-        sums = torch.empty(1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32, device="cpu")
-    else:
-        table = torch.frombuffer(fields, dtype=torch.int64).pin_memory().to(flat.device, non_blocking=True)
-        address = table.data_ptr()
-        warps = min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS)  # each writes its own row of sums
-        sums = table.new_empty(warps, 1 + UpdateRule.SKETCH_SIZE, dtype=torch.float32)
-    comm.follow_current_stream()
-    parts = address, len(fields) // _PART_FIELDS
-    comm.rule.sketch_gradient(parts, size, seed, (sums.data_ptr(), sums.numel()))
-    if comm.cuda_device is not None:
-        return sums.sum(0)
-    return sums.to(flat.device) if comm.stages_on_host else sums
+        fields = array.array("q", [0] * _PART_FIELDS)  # starts with an empty part, because it must have one
+        self._alive: list[object] = [fields]  # also keeps converted copies until the kernels have started
+        for index in self.indices:
+            gradient, offset = gradients[index], flat.offsets[index]
+            if gradient.dtype not in FLOAT_TYPES:
+                gradient = gradient.float()
+            if gradient.device != device:
+                gradient = gradient.to(device)
+            if gradient.is_sparse:
+                values, rows = _sparse_parts(gradient.coalesce(), offset)
+                fields.frombytes(rows.numpy().tobytes())
+            else:
+                values = gradient
+                if type(values) is not Tensor or (values.shape, values.stride()) != flat.orders[index]:
+                    values = _plain_array(gradient, flat.views[index])
+                fields.extend((values.data_ptr(), offset, values.numel(), FLOAT_TYPES[values.dtype]))
+            self._alive.append(values)
+
+        address, _ = fields.buffer_info()
+        if comm.cuda_device is not None:
+            uploaded = upload(fields, torch.int64, device)
+            self._alive.append(uploaded)
+            address = uploaded.data_ptr()
+        self._parts = address, len(fields) // _PART_FIELDS
+
+    def sketch(self, seed: int) -> Tensor:
+        """Returns the squared norm, followed by the sketch. See kernels/gradient_sketch.h.
+
+        Args:
+            seed: Selects the random directions.
+        """
+        comm = self._comm
+        size = comm.flat.offsets[-1]
+        shape = [1 + UpdateRule.SKETCH_SIZE]
+        if comm.cuda_device is not None:  # each warp writes its own row of sums
+            shape.insert(0, min(size // _ELEMENTS_PER_WARP + 1, _MAX_WARPS))
+        sums = torch.empty(shape, dtype=torch.float32, device=self.device)
+        comm.follow_current_stream()
+        comm.rule.sketch_gradient(self._parts, size, seed, (sums.data_ptr(), sums.numel()))
+        return sums if comm.cuda_device is None else sums.sum(0)
+
+    def save_spike(self, decision: Tensor, saved: Tensor) -> None:
+        """Copies the gradients into a bfloat16 vector if they are a spike. See kernels/clipping.h."""
+        self._comm.follow_current_stream()
+        self._comm.rule.save_spike(decision.data_ptr(), self._parts, (saved.data_ptr(), saved.numel()))
 
 
 def _plain_array(gradient: Tensor, weights: Tensor) -> Tensor:
@@ -89,63 +113,6 @@ def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
     for dimension, positions in enumerate(indices):
         table[:, 1] += positions * gradient.shape[dimension + 1 :].numel()
     return values, table
-
-
-class _PreparedSample(NamedTuple):
-    positions: SamplePositions
-    view: Tensor
-    owner: weakref.ref[Tensor]
-
-
-class SampleReader:
-    """Reads samples of many tensors, whose memory has no gaps.
-
-    On a GPU, most of the host's work is to create a view of each tensor. That does not need their values, so
-    ``prepare()`` can do it while the GPU is still computing them.
-    """
-
-    def __init__(self) -> None:
-        # By address. A view holds the memory, so no other tensor can be allocated there.
-        self._prepared: dict[int, _PreparedSample] = {}
-
-    def prepare(self, tensor: Tensor, positions: SamplePositions) -> None:
-        """Speeds up ``read()`` of a tensor's local part, until the tensor dies or ``clear()`` is called."""
-        values = local(tensor)  # a view of the tensor itself would keep it alive
-        address = values.data_ptr()
-        owner = weakref.ref(tensor, lambda _: self._prepared.pop(address, None))
-        self._prepared[address] = _PreparedSample(positions, _strided_view(values, positions), owner)
-
-    def clear(self) -> None:
-        """Drops what has been prepared."""
-        self._prepared.clear()
-
-    def read(self, tensors: Sequence[Tensor], positions: Sequence[SamplePositions]) -> Tensor:
-        """Concatenates the current samples of tensors on one device, in float32."""
-        pairs = list(zip(tensors, positions, strict=True))
-        # On a CPU, torch.cat() would copy each sample with an operator call of its own.
-        on_host = [
-            (tensor.data_ptr(), FLOAT_TYPES[tensor.dtype], sample)
-            for tensor, sample in pairs
-            if type(tensor) is Tensor and tensor.is_cpu and tensor.dtype in FLOAT_TYPES
-        ]
-        if len(on_host) == len(pairs):
-            values = read_strided(on_host)
-            if not values:
-                return torch.empty(0, dtype=torch.float32, device="cpu")
-            return torch.frombuffer(values, dtype=torch.float32)
-        with torch.no_grad():
-            return torch.cat([self._view(tensor, sample) for tensor, sample in pairs]).float()
-
-    def _view(self, tensor: Tensor, positions: SamplePositions) -> Tensor:
-        prepared = self._prepared.get(tensor.data_ptr()) if type(tensor) is Tensor else None
-        if prepared and prepared.positions == positions:
-            return prepared.view
-        return _strided_view(tensor, positions)
-
-
-def _strided_view(tensor: Tensor, positions: SamplePositions) -> Tensor:
-    first, stride, count = positions
-    return tensor.as_strided((count,), (stride,), tensor.storage_offset() + first)
 
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:

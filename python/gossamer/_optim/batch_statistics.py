@@ -6,27 +6,30 @@ applies the result on the device. See runtime/worker/update/combined_batch.h.
 
 import inspect
 import math
-from collections.abc import Callable
+from collections.abc import Collection
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
-from .._comm.measures import sketch_gradients
+from .._comm.measures import GradientTable, local_parts, upload
 from .._comm.node import Node
-from .._comm.tensors import local, start_download
+from .._comm.tensors import start_download
 from .._core import ClippingCall, StatisticCall, UpdateRule
 from .._runtime.errors import ConfigError
 from .estimator import HostCopies
+from .late_spikes import DECISION_SIZE, LateSpikes, settle
+from .lr_scale import LrScale
 
 
 class Clipping(NamedTuple):
     """The result of ``BatchStatistics.clip()``."""
 
     norm: Tensor
-    indices: list[int]  # of the parameters whose local gradients were scaled by ``factor``
-    factor: float
+    indices: Collection[int] = ()  # of the parameters whose local gradients were scaled by ``factor``
+    factor: Tensor | float = 1.0
+    extended: Collection[int] = ()  # of those to which the remainder of an earlier spike was added afterwards
 
 
 class Mean(NamedTuple):
@@ -57,16 +60,15 @@ class BatchStatistics:
     Args:
         comm: The peer's communicator.
         copies: Brings measurements to the host.
-        prepare_update: Called with the indices of the clipped parameters before the wait for a GPU.
+        spikes: Lets a call return before its result is known.
+        lr_scale: The multipliers of the updates that follow.
     """
 
-    def __init__(
-        self, comm: Communicator, copies: HostCopies, prepare_update: Callable[[list[int]], None]
-    ) -> None:
+    def __init__(self, comm: Communicator, copies: HostCopies, spikes: LateSpikes, lr_scale: LrScale) -> None:
         self._comm = comm
         self._copies = copies
-        self._prepare_update = prepare_update
-        self._sharded_node = comm.node if comm.flat.sharded else None
+        self._spikes = spikes
+        self._lr_scale = lr_scale
 
     @property
     def is_exact(self) -> bool:
@@ -107,42 +109,101 @@ class BatchStatistics:
             )
         return indices
 
-    def clip(self, indices: list[int], max_norm: float, norm_type: float) -> Clipping:
-        """Clips gradients by the norm of their average over all processes. They must have been reduced."""
+    def clip(
+        self, indices: list[int], max_norm: float, norm_type: float, *, in_step: bool, has_overflowed: bool
+    ) -> Clipping:
+        """Clips gradients by the norm of their average over all processes. They must have been reduced.
+
+        Args:
+            indices: The result of ``validate_clipping()``.
+            max_norm: Infinite if the call only measures the norm.
+            norm_type: The order of the norm.
+            in_step: False if the gradients are left from a step that has been counted.
+            has_overflowed: Whether that was because of an overflow.
+        """
         comm = self._comm
         parameters = comm.flat.parameters
-        gradients = {}
-        for index in indices:
-            gradient = parameters[index].grad
-            if gradient is not None:
-                gradients[index] = gradient
+        found = [parameters[index].grad for index in indices]
         if comm.flat.sharded:
-            gradients = {index: grad if grad.is_sparse else local(grad) for index, grad in gradients.items()}
+            found = local_parts(found)
+        gradients = {index: grad for index, grad in zip(indices, found, strict=True) if grad is not None}
         trained = [index for index in indices if index in gradients or parameters[index].requires_grad]
-        call = comm.rule.begin_clipping(trained, max_norm, comm.peer.evaluating)
+        # Such a call must not take the place of the next step's, which the other peers are going to make.
+        call = comm.rule.begin_clipping(trained, max_norm, comm.peer.evaluating or has_overflowed)
         if call.is_exact:
             norm = self._clip_as_ddp(indices, gradients, max_norm, norm_type)
             if call.needs_value:
                 self._observe(call, norm.float().square().reshape(1))
-            return Clipping(norm.to(comm.flat.device), [], 1.0)
+            return Clipping(norm.to(comm.flat.device))
 
-        share = self._measure(gradients)
+        table = GradientTable(comm, gradients)
+        sketch, decision = self._decide(call, table, gradients)
+        measurement = torch.cat([sketch, decision])
+        is_deferred = in_step and self._spikes.can_defer(call, gradients)
+        if call.watches_spikes and not is_deferred:
+            return self._clip_after_waiting(call, gradients, measurement)
+
+        measurement = self._copies.start(measurement)
+        comm.rule.observe_statistic(call, measurement.numpy()[:-DECISION_SIZE])
+        additions = self._spikes.defer(call, table, decision, measurement) if is_deferred else {}
+        decision = decision.to(comm.flat.device)
+        norm, factor = decision[0], decision[1]
         if max_norm == math.inf:
-            return Clipping(self._norm_on_device(call, share), [], 1.0)
-        # This is the only wait for the device: the host has to know about a spike. The device has nothing
-        # queued afterwards, so the host first does what it can of the update.
-        wait_for_share = start_download(share)
-        if share.is_cuda:
-            self._prepare_update(indices)
-        sketch = self._sum_shards(call, wait_for_share())
-        with comm.peer.guard():
-            result = comm.rule.clip(call, list(gradients), sketch.numpy())
-        norm = share.new_full((), result.norm)
-        if result.factor == 1 or not gradients:
-            return Clipping(norm, [], 1.0)
+            return Clipping(norm)
         with torch.no_grad():
-            torch._foreach_mul_(list(gradients.values()), share.new_full((), result.factor))
-        return Clipping(norm, list(gradients), result.factor)
+            if gradients and not (factor.is_cpu and factor.item() == 1):
+                torch._foreach_mul_(list(gradients.values()), factor)
+            for index, (saved, weight) in additions.items():
+                gradients[index].add_(saved.to(comm.flat.device), alpha=weight)
+        return Clipping(norm, gradients.keys(), factor, additions.keys())
+
+    def _decide(
+        self, call: ClippingCall, table: GradientTable, gradients: dict[int, Tensor]
+    ) -> tuple[Tensor, Tensor]:
+        """Returns the sketch of this peer's gradient, and the decision of kernels/clipping.h about it."""
+        comm, node = self._comm, self._comm.node
+        # Adam's settings for a spike are known only in the next step, so until then it gets a usual gradient.
+        spike_norm = math.sqrt(call.spike_limit) if self._lr_scale.adapts_to_spikes() else math.inf
+        if table.device.type == "cpu":
+            plan = torch.frombuffer(call.plan(spike_norm), dtype=torch.float64)
+        else:
+            plan = upload(call.plan(spike_norm), torch.float64, table.device)
+
+        if node and node.shards:
+            owned = node.shards.select_owned(gradients)
+            if len(owned) < len(gradients):
+                table = GradientTable(comm, owned)
+            sketch = table.sketch(node.local_rank)  # different shards need different directions
+            if node.local_rank > 0:
+                plan.zero_()
+            sums = torch.cat([sketch.double(), plan]).mul_(node.size).to(comm.flat.device)
+            node.average(sums)
+            sketch, plan = sums.to(table.device).split([len(sketch), len(plan)])
+            sketch = sketch.float()
+        else:
+            sketch = table.sketch(0)
+
+        decision = sketch.new_empty(DECISION_SIZE)
+        comm.rule.decide_clipping(plan.data_ptr(), sketch.data_ptr(), decision.data_ptr())
+        return sketch, decision
+
+    def _clip_after_waiting(
+        self, call: ClippingCall, gradients: dict[int, Tensor], measurement: Tensor
+    ) -> Clipping:
+        """Waits for the device, so that a spike gets its final factor at once."""
+        comm = self._comm
+        measurement = start_download(measurement)()
+        comm.rule.observe_statistic(call, measurement.numpy()[:-DECISION_SIZE])
+        result = settle(comm, call.name, call.max_norm, measurement)
+        self._spikes.note_settled(call, measurement)
+        if result.spike_share is not None:
+            comm.statistics.add_spike(list(gradients), result.spike_share)
+        norm = torch.full((), result.norm, dtype=torch.float32, device=comm.flat.device)
+        if result.factor == 1 or not gradients:
+            return Clipping(norm)
+        with torch.no_grad():
+            torch._foreach_mul_(list(gradients.values()), norm.new_full((), result.factor))
+        return Clipping(norm, gradients.keys(), result.factor)
 
     def _clip_as_ddp(
         self, indices: list[int], gradients: dict[int, Tensor], max_norm: float, norm_type: float
@@ -158,33 +219,6 @@ class BatchStatistics:
         with torch.no_grad():
             scale([parameters[index] for index in indices], max_norm, norm)
         return norm
-
-    def _measure(self, gradients: dict[int, Tensor]) -> Tensor:
-        """Returns this process's share of the squared norm of its peer's gradient, followed by its sketch."""
-        node = self._comm.node
-        if node and node.shards:  # different shards need different directions
-            return sketch_gradients(self._comm, node.shards.select_owned(gradients), node.local_rank)
-        return sketch_gradients(self._comm, gradients, 0)
-
-    def _norm_on_device(self, call: ClippingCall, share: Tensor) -> Tensor:
-        """Takes the result of ``_measure()``, and estimates the norm of the mean gradient."""
-        if self._sharded_node:  # the node averages the shares, but their sum is needed
-            share *= self._sharded_node.size
-        sketch, pieces = _with_estimate(share, call, self._sharded_node)
-        if call.needs_value:
-            self._observe(call, sketch)
-        return _evaluate(pieces, sketch[0]).sqrt()
-
-    def _sum_shards(self, call: ClippingCall, share: Tensor) -> Tensor:
-        """Returns the sum of a sharded node's shares, and gives ``call`` the estimate of its leader."""
-        if not self._sharded_node:
-            return share
-        pieces = torch.tensor(call.pieces, device="cpu", dtype=share.dtype)
-        gathered = self._sharded_node.all_gather((share, pieces, call.spike_limit))
-        total = torch.stack([part for part, _, _ in gathered]).sum(0)
-        _, pieces, call.spike_limit = gathered[0]
-        call.node_estimate = _evaluate(pieces, total[0]).item()
-        return total
 
     def _observe(self, call: StatisticCall, values: Tensor) -> None:
         if values.is_cpu:

@@ -113,11 +113,15 @@ class HostCopies:
         self._has_started = True
         return tensor.to("cpu", non_blocking=tensor.is_cuda)
 
-    def end_step(self) -> None:
+    def wait_for_previous_step(self) -> None:
         """Waits for the copies of the previous step."""
         if self._previous:
             self._previous.synchronize()
         self._previous = None
+
+    def end_step(self) -> None:
+        """Does that too."""
+        self.wait_for_previous_step()
         if self._has_started and self._device.type == "cuda":
             self._previous = record_blocking_event(self._device)
         self._has_started = False

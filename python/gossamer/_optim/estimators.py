@@ -7,6 +7,7 @@ from .._runtime.errors import ConfigError
 from .batch_statistics import BatchStatistics
 from .estimator import Estimator, Update
 from .inner_momentum import InnerMomentum
+from .late_spikes import LateSpikes
 from .lr_scale import AdagradSums, LrScale
 from .optimizer_set import OptimizerSet
 from .rare_rows import SparseRowScale, UnusedParameters
@@ -19,13 +20,15 @@ class Estimators(Estimator):
 
     Attributes:
         lr_scale: The learning-rate multiplier.
+        spikes: What clipping leaves to the next step.
         statistics: The norms and means of the combined batch.
     """
 
     def __init__(self, comm: Communicator, optimizers: OptimizerSet) -> None:
         remembered = RuleStatistics(comm)
         self.lr_scale = LrScale(comm, optimizers, remembered.update_copies)
-        self.statistics = BatchStatistics(comm, remembered.statistic_copies, self.lr_scale.prepare)
+        self.spikes = LateSpikes(comm, remembered.statistic_copies)
+        self.statistics = BatchStatistics(comm, remembered.statistic_copies, self.spikes, self.lr_scale)
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
             "moments": SharedMoments(comm, remembered.update_copies),  # the last one after an update
@@ -34,6 +37,7 @@ class Estimators(Estimator):
             "lr_scale": self.lr_scale,
             "rows": rows,
             "adagrad": AdagradSums(comm),
+            "spikes": self.spikes,  # at the end of a step, it needs the copies of the previous one
             "statistics": remembered,
         }
 
@@ -68,6 +72,7 @@ class Estimators(Estimator):
         return {name: estimator.state_dict() for name, estimator in self._all.items()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        state = {"spikes": {}, **state}  # the first checkpoints have none
         if state.keys() != self._all.keys():
             raise ConfigError(
                 "the state was saved by another version of Gossamer; resume with that version, or take only "

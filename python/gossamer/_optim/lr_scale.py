@@ -15,76 +15,13 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
-from .._comm.measures import SampleReader
-from .._comm.tensors import in_order_of, local
+from .._comm.tensors import local
 from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
-from .adam_state import block_codes, read_moments, stored_moments
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
-
-_SCALAR = 0, 1, 1  # the positions of a sample that has only the first element
-
-
-class _Sampler:
-    """Reads the elements of each parameter that the rule has chosen."""
-
-    def __init__(self, comm: Communicator) -> None:
-        self._flat = comm.flat
-        self._positions = comm.rule.sample_positions
-        self._reader = SampleReader()
-
-    def prepare(self, index: int, state: dict[str, Any]) -> None:
-        """Prepares to read a parameter's gradient, and its ``state`` if that is Adam's."""
-        for value in self._flat.parameters[index].grad, state.get("exp_avg_sq"):
-            if not isinstance(value, Tensor) or value.layout is not torch.strided:
-                continue
-            tensor = local(value)
-            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == self._flat.orders[index]:
-                self._reader.prepare(value, self._positions[index])
-        step = state.get("step")
-        if type(step) is Tensor and step.is_cuda:
-            self._reader.prepare(step, _SCALAR)
-
-    def clear(self) -> None:
-        self._reader.clear()
-
-    def read_steps(self, states: list[dict[str, Any]]) -> Tensor:
-        """Concatenates Adam's step counts."""
-        steps = [state["step"] for state in states]
-        if not isinstance(steps[0], Tensor):
-            return torch.tensor(steps, dtype=torch.float32, device="cpu")
-        return self._reader.read(steps, [_SCALAR] * len(states))
-
-    def read_squares(self, indices: list[int], states: list[dict[str, Any]]) -> Tensor:
-        """Concatenates float32 samples of Adam's second moments."""
-        squares = [state.get("exp_avg_sq") if "step" in state else None for state in states]
-        if set(map(type, squares)) == {Tensor}:
-            return self.read(indices, squares)
-        formats = list(map(block_codes, states))
-        if not any(formats) and all(stored_moments(state).device == self._flat.device for state in states):
-            return self.read(indices, list(map(read_moments, states)))
-
-        samples = []
-        for index, state, codes in zip(indices, states, formats, strict=True):
-            if codes and self._flat.views[index].is_contiguous():
-                sample = codes.sample(*self._positions[index])
-            else:
-                sample = self.read([index], [read_moments(state)])
-            samples.append(sample.to(self._flat.device))  # paged moments count as CPU tensors
-        return torch.cat(samples)
-
-    def read(self, indices: list[int], tensors: list[Any]) -> Tensor:
-        """Concatenates float32 samples of dense tensors that have the shapes of these parameters."""
-        orders, views = self._flat.orders, self._flat.views
-        stored = []
-        for index, tensor in zip(indices, tensors, strict=True):
-            if type(tensor) is Tensor and (tensor.shape, tensor.stride()) == orders[index]:
-                stored.append(tensor)
-            else:
-                stored.append(in_order_of(local(tensor), views[index]))
-        return self._reader.read(stored, [self._positions[index] for index in indices])
+from .samples import Sampler
 
 
 class _Override:
@@ -135,7 +72,7 @@ class LrScale(Estimator):
         self._comm = comm
         self._optimizers = optimizers
         self._fixed = comm.rule.fixed_lr_scale  # None if the multiplier is measured
-        self._sampler = _Sampler(comm)
+        self._sampler = Sampler(comm)
         self._copies = copies
         self._running: dict[Update, _RunningUpdate] = {}
         self._with_state: set[int] = set()  # the keys for which the optimizer has had a state
@@ -158,16 +95,11 @@ class LrScale(Estimator):
                 "lr_scale only applies to adaptive optimizers such as Adam; change the learning rate instead"
             )
 
-    def prepare(self, indices: list[int]) -> None:
-        """Does the part of sampling these parameters' next update that needs no values. It is optional."""
-        if self._fixed or self._comm.rule.nominal_lr_scale == 1:
-            return
-        parameters = self._comm.flat.parameters
-        for optimizer in self._optimizers.updaters:
-            traits = traits_of(optimizer)
-            if traits and traits.adaptive:
-                for index in set(indices).intersection(self._optimizers.indices(optimizer)):
-                    self._sampler.prepare(index, optimizer.state.get(parameters[index], {}))
+    def adapts_to_spikes(self) -> bool:
+        """Returns whether an update needs other settings for a spike, even for one that is not clipped."""
+        if not self._comm.rule.measures_local_gradients:
+            return False
+        return any(traits and traits.adam for traits in map(traits_of, self._optimizers.updaters))
 
     def classify(self, update: Update) -> None:
         """Fills in what all estimators need to know: the update's keys, traits, peers and gradients."""
@@ -304,9 +236,6 @@ class LrScale(Estimator):
     def cancel_update(self, update: Update) -> None:
         for override in self._running.pop(update, _RunningUpdate()).overrides:
             override.undo()
-
-    def end_step(self) -> None:
-        self._sampler.clear()
 
     def _disable(self, optimizer: Optimizer, cause: str, remedy: str) -> None:
         self._disabled.add(optimizer)

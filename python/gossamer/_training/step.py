@@ -102,6 +102,11 @@ class TrainingStep:
         self._joined_with = accumulation_steps
         self._asked_for_count_in: int | None = None  # the value of ``taken`` at the last micro_batches()
 
+    @property
+    def last_lr(self) -> float:
+        """The largest learning rate of the last step, or NaN."""
+        return self._last_lr
+
     # The step's micro-batches
 
     def micro_batches(self) -> int:
@@ -163,8 +168,8 @@ class TrainingStep:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
 
-    def begin_backward(self, first: int, is_nested: bool, is_last: bool) -> bool:
-        """A pass has accumulated its first gradient. Returns whether it has to call ``on_gradient()``.
+    def begin_backward(self, first: int, is_nested: bool, is_last: bool) -> Callable[[int], None] | None:
+        """A pass has accumulated its first gradient. Returns what to call with the index of each, if needed.
 
         Args:
             first: The index of that parameter.
@@ -176,13 +181,13 @@ class TrainingStep:
             self._notice_discarded_gradients(first)
         if self._balanced:
             self.state.accumulation_steps = self._planned_batches()
-        if not (self.sync.needs_all_gradients or self._checks.per_gradient):
-            return False
-        self.sync.begin_backward(is_last)
-        return True
+        takes_gradients = self.sync.begin_backward(is_last)
+        if self._checks.per_gradient:
+            return self.on_gradient
+        return self.sync.gradient_ready if takes_gradients else None
 
     def on_gradient(self, index: int) -> None:
-        """Autograd has accumulated the gradient of a parameter."""
+        """Passes on a new gradient while some checks still look at single ones."""
         for check in self._checks.per_gradient:
             check.gradient_accumulated(index)
         self.sync.gradient_ready(index)
@@ -231,7 +236,11 @@ class TrainingStep:
         self._end_short_window()
         if not self._belong_to_counted_step(indices):
             self._reduce_for_clipping(indices)
-        clipping = statistics.clip(indices, max_norm, norm_type)
+        in_step = self.state.phase is not Phase.COUNTED
+        has_overflowed = not in_step and bool(self.state.overflowed)
+        clipping = statistics.clip(
+            indices, max_norm, norm_type, in_step=in_step, has_overflowed=has_overflowed
+        )
         self.sync.history.remember()
         for check in self._checks:
             check.gradients_clipped(clipping)
@@ -327,7 +336,8 @@ class TrainingStep:
             indices = self._optimizers.indices(optimizer)
             for check in self._checks:
                 check.gradients_final(indices)
-            if self.state.is_counted(optimizer):
+            is_late = self.state.is_counted(optimizer)
+            if is_late:
                 self.state.update_late()
             else:
                 if not self.state.has_updated:
@@ -339,6 +349,8 @@ class TrainingStep:
                     self.state.shows_updates = self._begin_updates(is_last)
                 self.state.update()
             self.sync.mark_applied(indices)
+            if optimizer not in self.state.overflowed:
+                self._estimators.spikes.mark_applied(indices, is_late)
             for check in self._checks:
                 check.optimizer_starts(optimizer)
         if self._optimizers.parts(optimizer):
@@ -487,7 +499,9 @@ class TrainingStep:
             self._comm.check_model()
         else:
             self.state.has_updated = True
-            self.sync.mark_applied(range(len(self._comm.flat.parameters)))
+            indices = range(len(self._comm.flat.parameters))
+            self.sync.mark_applied(indices)
+            self._estimators.spikes.mark_applied(indices, is_late=False)
             self._end_step()
 
     def skip(self) -> None:
@@ -595,6 +609,7 @@ class TrainingStep:
             self._reject_unannounced_skip(accumulated)
         self.state.discard()
         self.discards += 1
+        self._estimators.spikes.mark_discarded(cleared)
         self.sync.node.note_discarded()
         for check in self._checks:
             check.gradients_discarded()

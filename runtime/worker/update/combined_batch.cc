@@ -20,7 +20,8 @@
 namespace gossamer {
 namespace {
 
-constexpr double kClippingEpsilon = 1e-6;  // as in torch.nn.utils.clip_grad_norm_()
+static_assert(device::ClippingPlan::kPieces == BatchStatistics::kHistory);
+
 // In units of timeouts.stall. That is a minute by default, well below the timeouts of NCCL and Gloo.
 constexpr int kSpikeTimeoutStalls = 12;
 
@@ -53,6 +54,15 @@ bool reduces_gradients_without_state(const RunConfig& config) {
 }
 
 }  // namespace
+
+device::ClippingPlan ClippingCall::plan(double spike_norm) const {
+  device::ClippingPlan result{max_norm, spike_limit, std::min(spike_norm, max_norm)};
+  for (std::size_t i = 0; i < device::ClippingPlan::kPieces; ++i) {
+    const auto& [start, weight, offset] = estimate.pieces[std::min(i, estimate.pieces.size() - 1)];
+    result.pieces[i] = {start, weight, offset};
+  }
+  return result;
+}
 
 CombinedBatch::CombinedBatch(Worker& worker, UpdateStatistics& statistics, ClippingOptions options)
     : worker_(worker),
@@ -131,37 +141,54 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
   if (growth_of_share() != 1 && !statistics_.batch().has_history(name, subset))
     call.estimate = usual_result_of(call.estimate);
   call.watches_spikes = !only_measures && !evaluating;
-  if (call.watches_spikes)
-    call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();
+  if (!call.watches_spikes) return call;
+  call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();
+  const RunConfig& config = worker_.environment().config;
+  call.may_settle_late = config.tuned && config.overlap == Overlap::delayed && samples_are_aligned(session) &&
+                         !session.exchanges_gradients();
   return call;
 }
 
 Result<Clipping> CombinedBatch::clip(const ClippingCall& call, std::span<const std::uint32_t> tensors,
                                      const HostValues& sketch) {
   observe(call, sketch);
-  if (call.watches_spikes) GOSSAMER_TRY(offer(call, sketch.span));
-
-  const double own = sketch.span.front();
-  double squared_norm = call.node_estimate.value_or(call.estimate.at(own));
-  const bool is_spike = own > call.spike_limit;
-  if (is_spike) {
-    GOSSAMER_TRY_ASSIGN(squared_norm, measure_spike(squared_norm));
-    statistics_.add_spike(tensors, squared_norm / own);
-  }
-
-  Clipping result{.norm = std::sqrt(squared_norm), .is_spike = is_spike};
+  const float own = sketch.span.front();
+  Clipping result{.norm = std::sqrt(call.estimate.at(own))};
   if (std::isinf(call.max_norm)) return result;
-  result.factor = call.max_norm / (result.norm + kClippingEpsilon);
-  if (result.factor > 1) result.factor = 1;
+  result.factor = device::clipping_factor(result.norm, call.max_norm);
+  if (!call.watches_spikes) return result;
+
+  const device::ClippingDecision decision = call.plan(call.max_norm).decide(own);
+  GOSSAMER_TRY_ASSIGN(result, settle(call.observation.name, call.max_norm, sketch.span, decision));
+  if (result.spike_share) statistics_.add_spike(tensors, *result.spike_share);
   return result;
 }
 
+Result<Clipping> CombinedBatch::settle(const std::string& name, double max_norm,
+                                       std::span<const float> sketch,
+                                       const device::ClippingDecision& decision) {
+  GOSSAMER_TRY(offer(name, sketch));
+  if (decision.is_spike == 0) return Clipping{.norm = decision.norm, .factor = decision.factor};
+
+  const double estimate = decision.norm;
+  GOSSAMER_TRY_ASSIGN(const double squared_norm, measure_spike(estimate * estimate));
+  const double norm = std::sqrt(squared_norm);
+  return Clipping{.norm = norm,
+                  .factor = device::clipping_factor(norm, max_norm),
+                  .spike_share = squared_norm / sketch.front()};
+}
+
+Result<> CombinedBatch::decline(const std::string& name) {
+  const float missing = std::numeric_limits<float>::quiet_NaN();
+  return offer(name, {&missing, 1});
+}
+
 // Keeps a summary of this gradient for the peers that have a spike in the same call.
-Result<> CombinedBatch::offer(const ClippingCall& call, std::span<const float> sketch) {
+Result<> CombinedBatch::offer(const std::string& name, std::span<const float> sketch) {
   // After an overflow, the front end has already ended the step, and the next one has not begun.
   if (options_.before_offer && std::isfinite(sketch.front())) options_.before_offer();
   if (!keeps_norms() || worker_.session().admission().in_dry_run()) return {};
-  return worker_.norm_exchange().offer(worker_.steps() + 1, call.observation.name,
+  return worker_.norm_exchange().offer(worker_.steps() + 1, name,
                                        BatchStatistics::summarize(sketch.front(), sketch.subspan(1)));
 }
 

@@ -11,6 +11,11 @@
 //   const Result<Clipping> clipping = batch.clip(call, tensors, sketch);
 //   ...                       // multiply the gradients by clipping->factor
 //
+// A front end that must not wait for a GPU evaluates call.plan() there (kernels/clipping.h), and passes the
+// sketch to observe(). That clips a spike by its own norm. In the next step, when the results have reached
+// the host, settle() tells the factor that the spike should have had, and the front end makes up the
+// difference.
+//
 // As with collectives, the calls of different peers are matched by their order within a step. The processes
 // of a node all have the node's gradient, and clip it independently. If they have only shards of it, they
 // must all make the same calls, and local rank 0 decides. Not thread-safe.
@@ -24,6 +29,7 @@
 #include <string>
 
 #include "gossip/update/update_statistics.h"
+#include "kernels/device/clipping_kernels.h"
 
 namespace gossamer {
 
@@ -45,15 +51,19 @@ struct ClippingCall : StatisticCall {
   double max_norm = 0;
   bool watches_spikes = false;
   double spike_limit = std::numeric_limits<double>::infinity();  // a larger squared norm is a spike
-  // In a sharded node, the front end sums the sketches of the processes. In the same collective, it gives all
-  // of them local rank 0's `spike_limit`, and here the value of that rank's `estimate`.
-  std::optional<double> node_estimate = {};
+  // Nothing else in a step of this run waits for a GPU, and the peers can match calls that they settle late.
+  bool may_settle_late = false;
+
+  // A spike is clipped to `spike_norm`, or to max_norm if that is less. The processes of a sharded node must
+  // all evaluate the plan of local rank 0, at the sum of their sketches.
+  device::ClippingPlan plan(double spike_norm) const;
 };
 
 struct Clipping {
   double norm = 0;    // of the peers' mean gradient, before clipping
   double factor = 1;  // for this peer's gradient; at most 1, or NaN if the norm is
-  bool is_spike = false;
+  // For a spike, the argument for UpdateStatistics::add_spike() in the step whose update it affects.
+  std::optional<double> spike_share = {};
 };
 
 struct ClippingOptions {
@@ -84,13 +94,19 @@ class CombinedBatch {
   // their sketch, and must be complete. If the run fails during a wait, Worker::step() handles the error.
   Result<Clipping> clip(const ClippingCall& call, std::span<const std::uint32_t> tensors,
                         const HostValues& sketch);
+  // The part of clip() that involves the other peers: offers them the sketch, and waits for theirs if the
+  // `decision` is about a spike. `name` identifies the call among those that are settled in this step.
+  Result<Clipping> settle(const std::string& name, double max_norm, std::span<const float> sketch,
+                          const device::ClippingDecision& decision);
+  // Tells the peers that settle the call `name` in this step not to wait for a sketch from this one.
+  Result<> decline(const std::string& name);
 
   // Begins to average the number `name` over the peers. In a node, only local rank 0 gets an estimate.
   // Errors: invalid_argument if a step with `balance` repeats a name, as for each of its micro-batches.
   Result<StatisticCall> begin_mean(const std::string& name, bool evaluating = false);
-  // Completes a call whose result the front end computes itself, so that it need not wait for a GPU. That
-  // applies to a mean, and is possible for a ClippingCall unless it `watches_spikes`. `values` are this
-  // peer's value and any sketch, and may still be in transit; see UpdateStatistics.
+  // Completes a call whose result the front end computes itself, so that it need not wait for a GPU. If the
+  // call `watches_spikes`, settle() must follow. `values` are this peer's value and any sketch, and may still
+  // be in transit; see UpdateStatistics.
   void observe(const StatisticCall& call, HostValues values);
 
   // Call before anything within a step that all peers do, and that may wait for another process. It tells
@@ -103,7 +119,7 @@ class CombinedBatch {
   std::uint32_t tag_of_shares() const;
   double growth_of_share() const;
   double spike_allowance() const;
-  Result<> offer(const ClippingCall& call, std::span<const float> sketch);
+  Result<> offer(const std::string& name, std::span<const float> sketch);
   Result<double> measure_spike(double estimate);
   Result<double> wait_for_other_peers(double estimate);
 

@@ -12,7 +12,6 @@ import signal
 import sys
 import time
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import safetensors.torch
@@ -42,7 +41,7 @@ from torch import nn
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
 
 import gossamer
-from gossamer._comm import measures, node_reducer
+from gossamer._comm import node_reducer
 from gossamer._comm.ready_gradients import ReadyGradients
 from gossamer._runtime import launch as launcher
 
@@ -554,6 +553,8 @@ def test_step_does_not_wait_for_its_kernels(tmp_path, peers, settings):
 
 @needs_fake_gpus
 def test_clipping_synchronizes_once_even_for_a_spike():
+    """That wait is for the previous step; see clipped_step_test.py."""
+
     def run():
         model, counts = mlp(), []
         with join(model, optimizer := sgd(model, lr=1e-3), exact_steps=1) as gossip:
@@ -569,40 +570,6 @@ def test_clipping_synchronizes_once_even_for_a_spike():
     launch(run, 2)
 
 
-@needs_fake_gpus
-def test_clipped_step_samples_with_prepared_views_and_does_not_spin():
-    def run():
-        model, (x, _) = mlp(), batch(rank(), 0)
-        with join(model, optimizer := adamw(model, fused=True)) as gossip:
-            for step in range(7):
-                before = fake_gpus.counters()
-                optimizer.zero_grad()
-                model(x).square().mean().backward()
-                gossip.clip_grad_norm_(0.01)
-                with mock.patch.object(measures, "_strided_view", wraps=measures._strided_view) as view:
-                    optimizer.step()
-                assert view.called == (step == 0), "only the first update creates Adam's state"
-                assert step < 4 or (fake_gpus.counters() - before)["spinning_waits"] == 0
-
-    launch(run, 2)
-
-
-def test_prepared_samples_follow_their_tensor():
-    def run():
-        reader, positions = measures.SampleReader(), (1, 2, 3)
-        unused = torch.cuda.memory_allocated()
-        tensor = torch.arange(8.0, device="cuda")
-        reader.prepare(tensor, positions)
-        tensor *= 2
-        assert reader.read([tensor], [positions]).tolist() == [2, 6, 10]
-        tensor.data = tensor + 1
-        assert reader.read([tensor], [positions]).tolist() == [3, 7, 11]
-        del tensor
-        assert torch.cuda.memory_allocated() == unused
-
-    launch(run, 1)
-
-
 @pytest.mark.parametrize("cores", [1, 2])
 def test_single_core_causes_a_warning(cores, capfd, monkeypatch):
     allowed = sorted(os.sched_getaffinity(0))[:cores]
@@ -615,14 +582,6 @@ def test_single_core_causes_a_warning(cores, capfd, monkeypatch):
 
     launch(run, 2)
     assert ("--cpus-per-task=4" in "".join(capfd.readouterr())) == (len(allowed) == 1)
-
-
-@needs_fake_gpus
-@pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_host_time_benchmark_measures_both_parts(sharded):
-    benchmark = runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/gpu_host_time.py"))
-    for before, after in launch(benchmark["run_rank"], 4 if sharded else 2, 2, 1, sharded):
-        assert before > 0 and after > 0
 
 
 @needs_fake_gpus

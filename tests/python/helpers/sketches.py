@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from gossamer._comm.measures import sketch_gradients
+from gossamer._comm.measures import GradientTable
 from helpers.training import join
 
 
@@ -12,4 +12,4 @@ def sketches(device, dtype, gradients):
     model = nn.ParameterList(torch.zeros(part.shape, dtype=dtype) for part in gradients[0]).to(device)
     with join(model) as gossip, gossip._comm.isolated():  # as in a simulated evaluation
         given = [{i: t.to(device, dtype) for i, t in enumerate(g) if t is not None} for g in gradients]
-        return torch.stack([sketch_gradients(gossip._comm, parts, 0).cpu() for parts in given])
+        return torch.stack([GradientTable(gossip._comm, parts).sketch(0).cpu() for parts in given])

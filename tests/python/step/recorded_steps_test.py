@@ -16,6 +16,14 @@ import gossamer
 
 RECORDINGS = Path(__file__).with_name("recorded_steps.json")
 STEPS = 5
+RECORDED_CALLS = (
+    "gradient",
+    "step",
+    "average_statistic",
+    "observe_update",
+    "observe_statistic",
+    "settle_clipping",
+)
 SETTINGS = {
     "d-psgd": {"algorithm": "d-psgd", "topology": "ring", "exact_steps": 2, "lr_scale": "auto"},
     "all-reduce": {"algorithm": "all-reduce"},
@@ -30,7 +38,7 @@ class Recorder:
         self.target, self.calls = target, calls
 
     def __getattr__(self, name):
-        if name in ("gradient", "step", "average_statistic", "observe_update", "observe_statistic", "clip"):
+        if name in RECORDED_CALLS:
             self.calls.append(name)
         return getattr(self.target, name)
 

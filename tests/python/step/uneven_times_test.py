@@ -65,7 +65,7 @@ def test_simulated_peer_has_no_gradient_before_it_has_computed_it():
     network = {"compute": "100 ms", "stragglers": [{"peer": 1, "factor": 1.5}]}
     ends = simulate(16, 2, network, lambda step, rank: 5 if (step, rank) == (12, 0) else 1)
     lead = ends[1] - ends[0]
-    assert lead[12] > 0.04 and lead[13] == pytest.approx(0, abs=0.002)
+    assert lead[13] > 0.04 and lead[14] == pytest.approx(0, abs=0.002)  # the next step settles a spike
 
 
 @pytest.mark.long

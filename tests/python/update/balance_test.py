@@ -152,14 +152,14 @@ def test_weight_decay_does_not_depend_on_the_share():
 def test_clipping_follows_a_change_without_a_spike(noise, monkeypatch):
     counts = [[0, [2, 8, 14]], [30, [14, 8, 2]]]
     spikes = []
-    clip = gossamer._core.UpdateRule.clip
+    clip = gossamer._core.UpdateRule.settle_clipping
 
     def watched_clip(rule, *arguments):
         result = clip(rule, *arguments)
-        spikes.append(result.is_spike)
+        spikes.append(result.spike_share is not None)
         return result
 
-    monkeypatch.setattr(gossamer._core.UpdateRule, "clip", watched_clip)
+    monkeypatch.setattr(gossamer._core.UpdateRule, "settle_clipping", watched_clip)
 
     def run():
         model = nn.ParameterList([torch.zeros(4000)])

@@ -27,6 +27,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 import gossamer
+from gossamer._comm.tensors import unshard
 
 SETTINGS = {
     "default": {"exact_steps": 5},
@@ -72,6 +73,18 @@ def simulate_clipping(gradient_of, steps, peers, **settings):
     """Returns arrays of the shapes [peer, step] and [peer, step, element]."""
     results = numpy.array(gossamer.simulate(lambda: clip(gradient_of, steps), peers, **settings).values)
     return results[..., 0], results[..., 1:]
+
+
+def effective_norm(clipped, gradient_of, step, peer):
+    """Returns by how much a peer's gradient was divided in the end. `clipped` maps steps to its results.
+
+    A spike may be spread over its own step and the next one.
+    """
+    weight = 0
+    for other, result in (step - 1, clipped[step]), (step + 1, clipped[step + 1]):
+        gradients = numpy.stack([gradient_of(step)[peer], gradient_of(other)[peer]], axis=1)
+        weight += numpy.linalg.lstsq(gradients, result, rcond=None)[0][0]
+    return 1 / weight
 
 
 @pytest.mark.long_except("compressed gradients")
@@ -414,13 +427,16 @@ def test_spike_is_clipped_and_forgotten():
         with gossamer.join(model, optimizer, exact_steps=0) as gossip:
             for step in range(48):
                 model[0].grad = torch.tensor(gradient_of(step)[gossip.rank])
-                results.append((gossip.clip_grad_norm_(1.0).item(), model[0].grad.norm().item()))
+                results.append((gossip.clip_grad_norm_(1.0).item(), *model[0].grad.tolist()))
                 model[0].grad.nan_to_num_()
                 optimizer.step()
         return results
 
-    norms, sizes = numpy.array(gossamer.simulate(run, 4).values).transpose(2, 0, 1)
-    assert sizes[1, 20] / 4 == pytest.approx(1, rel=0.01) and math.isnan(norms[1, 24])
+    results = numpy.array(gossamer.simulate(run, 4).values)
+    norms, clipped = results[..., 0], results[..., 1:]
+    spike_norm = numpy.linalg.norm(gradient_of(20).mean(0))
+    assert effective_norm(clipped[1], gradient_of, 20, 1) == pytest.approx(spike_norm, rel=0.01)
+    assert math.isnan(norms[1, 24])
     assert sum(abs(norms[0, 20:] / 16 - 1) > 0.2) <= 1  # as with DDP, it affects one step
     assert norms[:, -1] / 16 == pytest.approx(1, rel=0.1)
 
@@ -450,10 +466,11 @@ def test_spikes_get_the_norm_of_their_step(name):
         gradients[spikes.get(step, [])] = 2 * gradients_of(step, 5, step % 3)[spikes.get(step, [])]
         return gradients
 
-    norms, _ = simulate_clipping(gradient_of, 22, 5, **SETTINGS[name])
+    _, clipped = simulate_clipping(gradient_of, 23, 5, **SETTINGS[name])
     for step, peers in spikes.items():
         expected = numpy.linalg.norm(gradient_of(step).mean(0))
-        assert norms[peers, step] == pytest.approx(expected, rel=3 * math.sqrt(SKETCH_VARIANCE))
+        norms = [effective_norm(clipped[peer], gradient_of, step, peer) for peer in peers]
+        assert norms == pytest.approx([expected] * len(peers), rel=3 * math.sqrt(SKETCH_VARIANCE))
 
 
 @pytest.mark.parametrize("peers", [[0, 1, 2, 3], [2]], ids=str)
@@ -471,16 +488,16 @@ def test_asynchronous_peers_tell_shared_spikes_from_their_own(peers):
 @pytest.mark.parametrize("noise", [0.2, 0.6])
 def test_calm_run_rarely_waits(noise, monkeypatch, tmp_path):
     scales = numpy.random.default_rng(0).lognormal(0, noise, (300, 2, 1)).astype("float32")
-    original = UpdateRule.clip
+    original = UpdateRule.settle_clipping
 
     def counted(*arguments):
         clipping = original(*arguments)
-        if clipping.is_spike:
+        if clipping.spike_share is not None:
             with open(tmp_path / "waits", "a") as file:
                 file.write(".")
         return clipping
 
-    monkeypatch.setattr(UpdateRule, "clip", counted)
+    monkeypatch.setattr(UpdateRule, "settle_clipping", counted)
     result = gossamer.simulate(
         lambda: clip(lambda step: gradients_of(step, 2, 0.5) * scales[step], 300),
         2,
@@ -513,18 +530,21 @@ def test_spike_while_another_peer_does_not_clip(barrier, capfd):
     def run():
         torch.distributed.init_process_group("gloo")
         model = nn.ParameterList([torch.zeros(9)])
-        optimizer, norm = sgd(model), None
+        optimizer, total = sgd(model), 0
         timeouts = {"stall": "200 ms"} if barrier == "torch" else {}
         with join(model, optimizer, exact_steps=2, node_group=False, timeouts=timeouts) as gossip:
-            for step in range(12):
-                model[0].grad = torch.full((9,), 10.0 if (step, gossip.rank) == (11, 0) else 1.0)
-                if (step, gossip.rank) != (11, 2):
-                    norm = gossip.clip_grad_norm_(1).item()
+            for step in range(13):
+                value = {11: 10.0, 12: 0.0}.get(step, 1.0) if gossip.rank == 0 else 1.0
+                model[0].grad = torch.full((9,), value)
+                if step < 11 or gossip.rank != 2:
+                    gossip.clip_grad_norm_(1)
+                if step >= 11:
+                    total += model[0].grad[0].item()
                 {"none": lambda: None, "gossamer": gossip.barrier, "torch": torch.distributed.barrier}[
                     barrier
                 ]()
                 optimizer.step()
-        return norm
+        return 10 / total
 
     assert launch(run, 3)[0] == pytest.approx(3 * (10 + 1 + 1) / 3)
     assert ("clipping without the gradient of peer 2" in capfd.readouterr().out) == (barrier == "torch")
@@ -535,16 +555,21 @@ def test_spike_while_another_peer_does_not_clip(barrier, capfd):
     ("wrap", "dtype"), [pytest.param(shard, torch.float32, marks=needs_fsdp), (unwrapped, torch.bfloat16)]
 )
 def test_spike_on_all_nodes(wrap, dtype):
+    def whole_gradient(model):
+        return torch.cat([unshard(parameter.grad).flatten() for parameter in model.parameters()]).float()
+
     def run(node):
         model = wrap(mlp().to(dtype), node)
-        optimizer = sgd(model, lr=1e-6)
+        optimizer, raw, clipped = sgd(model, lr=1e-6), [], []
         with join(model, optimizer, node_group=node, exact_steps=2) as gossip:
-            for step in gossip.steps(12):
+            for step in gossip.steps(13):
                 optimizer.zero_grad()
-                (loss_of(model, 0, shard=0) * (10 * (1 + rank()) if step == 11 else 1)).backward()
-                norm = gossip.clip_grad_norm_(0.01).item()
+                (loss_of(model, 0, shard=0) * {11: 10 * (1 + rank()), 12: 0}.get(step, 1)).backward()
+                raw.append(whole_gradient(model))
+                gossip.clip_grad_norm_(0.01)
+                clipped.append(whole_gradient(model))
                 optimizer.step()
-        return norm
+        return (0.01 * raw[11].norm() / (clipped[11] + clipped[12]).norm()).item()
 
     reference = mlp()
     (25 * loss_of(reference, 0, shard=0)).backward()
@@ -561,7 +586,7 @@ def test_spike_does_not_wait_for_processes_that_follow_their_nodes(capfd):
         model = mlp()
         optimizer = sgd(model)
         with join(model, optimizer, node_group=node, exact_steps=2) as gossip:
-            for step in range(8 if rank() in (0, 3) else 12):
+            for step in range(8 if rank() in (0, 3) else 13):
                 optimizer.zero_grad()
                 (loss_of(model, 0) * (100 if step in (8, 11) else 1)).backward()
                 gossip.clip_grad_norm_(0.01)
@@ -572,14 +597,19 @@ def test_spike_does_not_wait_for_processes_that_follow_their_nodes(capfd):
 
 
 def test_spikes_while_a_member_fails_and_returns(capfd):
+    def gradient_of(step):
+        return gradients_of(step, 4, 100 * (step % 3 == 0) + 10)
+
     def run():
-        return clip(lambda step: gradients_of(step, 4, 100 * (step % 3 == 0) + 10), 60)[:, 0]
+        clipped = clip(gradient_of, 60)[:, 1:]
+        return dict(enumerate(clipped, 60 - len(clipped)))
 
     faults = {"crashes": [{"peer": 1, "at": "1550 ms", "restart_after": "1 s"}]}
     settings = {"membership": {"mode": "elastic"}, "network": {"compute": "100 ms"}}
-    norms = gossamer.simulate(run, 4, faults=faults, exact_steps=3, **settings).values
-    expected = numpy.linalg.norm(gradients_of(57, 4, 110).mean(0))
-    assert len(norms[1]) < 60 and [own[-3] for own in norms] == pytest.approx([expected] * 4, rel=0.01)
+    clipped = gossamer.simulate(run, 4, faults=faults, exact_steps=3, **settings).values
+    norms = [effective_norm(own, gradient_of, 57, peer) for peer, own in enumerate(clipped)]
+    expected = numpy.linalg.norm(gradient_of(57).mean(0))
+    assert len(clipped[1]) < 60 and norms == pytest.approx([expected] * 4, rel=0.01)
     assert "clipping without" not in "".join(capfd.readouterr())
 
 
@@ -590,8 +620,9 @@ def test_large_gradient_that_recurs_gets_the_weight_it_has_under_ddp():
         gradients[step // 10 % 4] *= 20 if step % 10 == 9 else 1
         return gradients
 
-    _, clipped = simulate_clipping(gradient_of, 100, 4, exact_steps=5)
-    assert numpy.linalg.norm(clipped[1, 99]) / 4 == pytest.approx(1, rel=0.15)
+    _, clipped = simulate_clipping(gradient_of, 101, 4, exact_steps=5)
+    size = numpy.linalg.norm(gradient_of(99)[1]) / effective_norm(clipped[1], gradient_of, 99, 1)
+    assert size / 4 == pytest.approx(1, rel=0.15)
 
 
 def test_independent_of_timing_and_resumes_bitwise(tmp_path):

@@ -14,6 +14,7 @@ import torch
 from torch import nn
 
 import gossamer
+from gossamer._optim import late_spikes
 from gossamer._runtime.launch import reserve_port
 
 PEERS, STEPS, EXACT_STEPS = 3, 40, 5
@@ -92,8 +93,12 @@ def with_pytorch(config, optimizer_name):
 
 
 @pytest.fixture
-def traces(build_dir, tmp_path):
-    def run(optimizer, settings):
+def traces(build_dir, tmp_path, monkeypatch):
+    """The library settles each spike at once. PyTorch normally does so only in its first steps of gossip."""
+
+    def run(optimizer, settings, settles_late=False):
+        if not settles_late:
+            monkeypatch.setattr(late_spikes, "_FIRST_CALLS", STEPS)
         config = tmp_path / "config.yaml"
         config.write_text(json.dumps(settings))
         library = with_library(build_dir / "tests/runtime/library/noisy_line", tmp_path, optimizer)
@@ -129,6 +134,15 @@ def test_clipping_damping_and_lookahead_agree(traces, optimizer, settings):
     true_norms = numpy.linalg.norm(GRADIENTS.mean(0), axis=-1)
     assert true_norms.min() > MAX_NORM
     numpy.testing.assert_allclose(library.norms[1, EXACT_STEPS:], true_norms[EXACT_STEPS:], rtol=0.2)
+
+
+def test_settling_late_changes_nothing_before_a_spike(traces):
+    library, pytorch = (
+        Trace(*(values[:, :SHARED_SPIKE] for values in trace))
+        for trace in traces("sgd", DEFAULT, settles_late=True)
+    )
+    numpy.testing.assert_allclose(library.norms, pytorch.norms, rtol=1e-5)
+    assert largest_relative_distance(library, pytorch) < 1e-4
 
 
 def test_measured_multipliers_agree(traces):

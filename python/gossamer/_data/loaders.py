@@ -79,32 +79,23 @@ def repeat_previous_pass(loader: Any, previous: int) -> None:
                     pass
 
 
-def stated_length(loader: Any) -> int:
-    """Returns ``len(loader)``, or 0 if it has none."""
+def stated_length(loader: Any) -> int | None:
+    """Returns ``len(loader)``, or None if it has none."""
     try:
         return len(loader)
     except (TypeError, NotImplementedError):
-        return 0
+        return None
 
 
-def _is_stream(loader: Any) -> bool:
-    return isinstance(getattr(loader, "dataset", loader), IterableDataset)
-
-
-def has_exact_length(loader: Any) -> bool:
-    """Returns whether a loader knows its number of batches. The length of a stream is only an estimate."""
-    if _is_stream(loader):
-        return False
-    try:
-        len(loader)
-    except (TypeError, NotImplementedError):
-        return False
-    return True
+def known_length(loader: Any) -> int | None:
+    """Returns the number of batches, or None if it is unknown. The length of a stream is only an estimate."""
+    is_stream = isinstance(getattr(loader, "dataset", loader), IterableDataset)
+    return None if is_stream else stated_length(loader)
 
 
 def exact_length(loader: Any) -> int:
-    """Returns the number of batches, or 0 if it is unknown."""
-    return 0 if _is_stream(loader) else stated_length(loader)
+    """Like ``known_length()``, but returns 0 if it is unknown."""
+    return known_length(loader) or 0
 
 
 def data_shape(loader: Any) -> tuple[int | None, int | None]:

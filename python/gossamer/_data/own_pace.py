@@ -460,7 +460,7 @@ class MemberPasses:
         return len(self._loader)
 
     def __iter__(self) -> Iterator[Any]:
-        stated = stated_length(self._loader)
+        stated = stated_length(self._loader) or 0
         for served, (length, batch) in enumerate(cycle_from(self._loader, self._position(), self._stride)):
             if not stated and 0 < length <= served:
                 return

@@ -266,19 +266,7 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
                 "to the directory that contains it"
             )
         self.resume(checkpoint_dir)
-        self._steps.after_loop = self._refuse_finished_job
-
-    def _refuse_finished_job(self) -> None:
-        """Keeps the code after the loop from running again, because it would overwrite the job's results."""
-        if not self._checkpointer.repeats_finished_job:
-            return
-        step = self.step
-        with self._peer.guard(recoverable=False):
-            self._peer.leave("the job had already finished", unchanged=True)
-        raise ConfigError(
-            f"the job in {self.checkpoint_dir} has already finished, at step {step}; load the model that it "
-            "has saved, raise the total to extend it, or start anew with another checkpoint_dir"
-        )
+        self._loop.resume_for_framework(checkpoint_dir)
 
     @property
     def has_resumed(self) -> bool:
@@ -334,8 +322,8 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         next(self._framework_loop)
         self._loop.set_planned_steps(total)
         self.loop_has_ended = not self._loop.continues(self.step, total, "steps")
-        if self.loop_has_ended:
-            self._steps.after_loop()
+        if self.loop_has_ended and self.checkpoint_dir:
+            self._loop.end_if_finished()
 
     def set_remaining_steps(self, steps: float) -> None:
         """Tells the status line how many more steps the framework will take. A negative number is unknown."""

@@ -63,10 +63,9 @@ class Job:
             if not is_complete:
                 clean_exit.forget_clean_exits(self._directory)
             elif not (choice or asks_to_resume) and clean_exit.has_job_finished(self._directory):
+                remedies = " or the setting force=True; to go on with that result, ask to resume from it"
                 raise ConfigError(
-                    f"the job in {directory} has already finished; load its result from {checkpoint} or ask "
-                    "to resume from there, raise the total to extend it, or start anew with another "
-                    "directory or the setting force=True"
+                    clean_exit.describe_finished_job(os.fspath(directory), checkpoint, remedies)
                 )
             return start
 

@@ -41,6 +41,14 @@ def end_job() -> None:
         record_clean_exit_now()
 
 
+def describe_finished_job(directory: str, result: str, other_remedies: str = "") -> str:
+    """Returns the message for a job that is started again without more steps."""
+    return (
+        f"the job in {directory} has already finished; load its result from {result}, raise the total to "
+        f"extend it, or start anew with another directory{other_remedies}"
+    )
+
+
 def is_one_of_several_jobs(directory: str) -> bool:
     """Returns whether the process that has finished the job in ``directory`` has also run others."""
     return Path(directory, ".exits", "several-jobs").exists()

@@ -4,7 +4,7 @@ import contextlib
 import os
 import sys
 from collections.abc import Callable, Iterator
-from typing import NoReturn, TypeVar
+from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, exit_code
 from . import clean_exit, rng
@@ -65,6 +65,7 @@ class ExplicitLoop:
         self._stopped = self._has_read_other_run = self._has_framework_loop = False
         self._is_seeking = False
         self._asks_to_resume = False  # if so, the script handles a finished job itself
+        self._framework_directory = ""  # in which a framework has resumed on its behalf
         self._own_source = StateSource.NONE  # what resume() has found in the job's own directory
         self._completed = 0  # the largest total that steps() has run to
         self.open_total = 0  # of the steps() loop that is running
@@ -337,7 +338,8 @@ class ExplicitLoop:
 
         Raises:
             SystemExit: This is the last loop of a script whose job had already finished.
-            ConfigError: The same in a notebook, a function of ``launch()`` or a script with several jobs.
+            ConfigError: The same in a notebook, a function of ``launch()``, a framework or a script with
+                several jobs.
         """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
             with self._peer.guard(recoverable=False):
@@ -345,29 +347,43 @@ class ExplicitLoop:
                     self._checkpointer.end_loop(completed, total, unit)
                 else:
                     self._checkpointer.end_loop(0, 0, unit)
-            if self._checkpointer.repeats_finished_job and not self._asks_to_resume:
-                self._end_finished_job()
+            self.end_if_finished()
 
-    def _end_finished_job(self) -> NoReturn:
-        """Keeps the code after the loop from running again, because it would overwrite the job's results."""
+    def resume_for_framework(self, directory: str) -> None:
+        """Call after a framework has called ``resume()``, which is then not the script's request."""
+        self._asks_to_resume, self._framework_directory = False, directory
+
+    def end_if_finished(self) -> None:
+        """Keeps the code after a loop from running again, because it would overwrite the job's results."""
+        if self._asks_to_resume or not self._checkpointer.repeats_finished_job:
+            return
         is_first = self._peer.group.rank == self._peer.group.aggregator
-        message = (
-            f"the job in {self._output_dir} has already finished, at step {self.step}; load its result from "
-            f"{self._output_dir}/model.safetensors, raise the loop's total to extend it, or start anew with "
-            "another output directory or force=True (--force); to run the rest of the script all the same, "
-            f'call resume("{self._checkpointer.directory}") before the loop'
-        )
         # Code 0 would hide that such a script does not reach its other jobs, some of which may be new.
         has_other_jobs = clean_exit.is_one_of_several_jobs(self._checkpointer.directory)
-        if has_other_jobs:
-            message += ", or let the script skip the jobs that have finished"
+        message = self._describe_finished_job(has_other_jobs)
         with self._peer.guard(recoverable=False):
             self._peer.leave("the job had already finished", unchanged=True)
-        if has_other_jobs or clean_exit.program() is not clean_exit.Program.SCRIPT:
+        if (
+            has_other_jobs
+            or self._framework_directory
+            or clean_exit.program() is not clean_exit.Program.SCRIPT
+        ):
             raise ConfigError(message)
         if is_first:
             logger.warning("gossamer: the script ends at its last loop, because %s", message)
         raise SystemExit(0)
+
+    def _describe_finished_job(self, has_other_jobs: bool) -> str:
+        if self._framework_directory:
+            return clean_exit.describe_finished_job(self._framework_directory, "the model that it has saved")
+        result = f"{self._output_dir}/model.safetensors"
+        remedies = (
+            " or force=True (--force); to run the rest of the script all the same, call "
+            f'resume("{self._checkpointer.directory}") before the loop'
+        )
+        if has_other_jobs:
+            remedies += ", or let the script skip the jobs that have finished, which have a model.safetensors"
+        return clean_exit.describe_finished_job(self._output_dir, result, remedies)
 
     def confirm_iteration(self) -> bool:
         """Returns False if this peer has joined late, and has to follow the members out of their loop."""

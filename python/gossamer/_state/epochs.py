@@ -4,11 +4,12 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
+from .._comm.communicator import Communicator
 from .._comm.serialization import check_counts
 from .._core import has_foreign_members
 from .._data.dealt import Position
 from .._data.epoch_position import EpochPosition
-from .._data.loaders import data_shape, exact_length, has_exact_length, samplers_of
+from .._data.loaders import data_shape, exact_length, known_length, samplers_of
 from .._data.orders import sample_order_of
 from .._data.own_pace import OwnPaceLoader
 from .._data.readers import EpochReader, OwnPaceReader, choose_reader
@@ -25,10 +26,12 @@ class EpochBatches:
 
     Attributes:
         remaining: Their number, or None if the loader has no exact length.
+        was_measured: Whether the script has called ``len()``.
     """
 
     def __init__(self, iterate: Callable[[], Iterator[Any]], remaining: int | None) -> None:
         self._iterate, self.remaining = iterate, remaining
+        self.was_measured = False
 
     def __iter__(self) -> Iterator[Any]:
         return self._iterate()
@@ -36,6 +39,7 @@ class EpochBatches:
     def __len__(self) -> int:
         if self.remaining is None:
             raise TypeError("the data loader has no exact length")
+        self.was_measured = True
         return self.remaining
 
 
@@ -51,7 +55,7 @@ class Epochs:
         shares: Those of the run.
         elastic: Whether the run is elastic.
         registered: A view of the objects of ``register_state()``.
-        all_gather: Collective: returns a value of each process, by rank.
+        comm: For the comparison of the shards.
 
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
@@ -65,9 +69,9 @@ class Epochs:
         shares: Shares,
         elastic: bool,
         registered: Collection[Any],
-        all_gather: Callable[[Any], Mapping[int, Any]],
+        comm: Communicator,
     ) -> None:
-        self._shares, self._registered, self._all_gather = shares, registered, all_gather
+        self._shares, self._registered, self._comm = shares, registered, comm
         self._elastic = elastic
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
@@ -82,6 +86,7 @@ class Epochs:
 
         # The script's place in the loop.
         self._open: int | None = None  # the epoch whose batches it is reading
+        self._rest: EpochBatches | None = None  # its batches, if it was resumed after its first step
         self._batches_in_step = 0  # 0 between the iterations
         self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
         self._completed = 0  # the largest total that run() has reached
@@ -94,6 +99,16 @@ class Epochs:
     def completed(self) -> int:
         """The job's epochs, including one that has begun."""
         return self._at.epoch + bool(self._at.division)
+
+    @property
+    def first_step(self) -> int:
+        """That of the epoch that is being read, or 0."""
+        return (self._at.first_step or 0) if self._open is not None else 0
+
+    @property
+    def has_told_short_length(self) -> bool:
+        """Whether the script has called ``len()`` on the rest of an interrupted epoch."""
+        return self._rest is not None and self._rest.was_measured
 
     @property
     def is_leaving_epoch(self) -> bool:
@@ -205,8 +220,10 @@ class Epochs:
         is_lockstep = not (loop.asynchronous or self._elastic or self._shares.balanced)
         if is_lockstep and loop.step == 0 and total > 0 and not allow_uneven:
             # For a shared dataset, the comparison of the job names the setting that differs.
-            is_compared = has_exact_length(self._passes.loader) and not self._reader.is_shared
-            check_even_shards(self._all_gather([self._reader.whole_steps(), total] if is_compared else []))
+            is_compared = known_length(self._passes.loader) is not None and not self._reader.is_shared
+            with self._comm.peer.calling("epochs() without allow_uneven=True"):
+                plans = self._comm.all_gather([self._reader.whole_steps(), total] if is_compared else [])
+            check_even_shards(plans)
         while True:
             self._open = self.ending = None
             loop.between_steps()
@@ -286,7 +303,8 @@ class Epochs:
         joins later loads the result.
         """
         steps = math.ceil(exact_length(self._passes.loader) / self._reader.nominal)
-        lengths = self._all_gather(steps).values()
+        with self._comm.peer.calling("epochs()"):
+            lengths = self._comm.all_gather(steps).values()
         self._at.short_length = min(lengths) if max(lengths) == min(lengths) + 1 else 0
 
     def _planned_steps(self, total: int) -> int:
@@ -321,7 +339,9 @@ class Epochs:
         if reader.shared_total() is None:
             loop.set_total(None)
         remaining = reader.remaining_steps(loop.step)
-        return EpochBatches(lambda: self._iterate(loop, epoch, group, repeat), remaining)
+        batches = EpochBatches(lambda: self._iterate(loop, epoch, group, repeat), remaining)
+        self._rest = batches if at.steps_done(loop.step) > 0 else None
+        return batches
 
     def _end(self, next_step: int) -> None:
         at = self._at

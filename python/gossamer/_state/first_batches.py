@@ -13,6 +13,7 @@ from .._comm.communicator import Communicator
 from .._data.own_pace import digest_batch
 from .._runtime.errors import ConfigError
 from .local_hook import add_local_hook
+from .pass_lengths import PassLengths
 
 _WATCHED_STEPS = 64  # enough to see that a small dataset returns to its first batch by itself
 _MAX_TENSORS = 8
@@ -37,6 +38,7 @@ class FirstBatches:
         self._is_unchecked = False  # a state has been loaded, and no iteration has begun since
         self._compares = False
         self._started_over_at: int | None = None  # the resumed step, if it has had the first batch
+        self._passes = PassLengths(comm.peer)
         self._step: int | None = None  # whose first forward pass has yet to come
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._has_hooks = self._has_seen_inputs = False
@@ -98,16 +100,19 @@ class FirstBatches:
         if torch.compiler.is_compiling() or self._step is None or not torch.is_grad_enabled():
             return
         step, self._step, self._has_seen_inputs = self._step, None, True
-        sample = _sample((args, kwargs))
+        inputs = _dense_tensors((args, kwargs))
+        sample = _sample(inputs)
         resumed, self._started_over_at = self._started_over_at, None
-        if resumed is not None and _digest(sample) == sorted(self._digests.items())[1][1]:
+        if resumed is not None and self._confirms_repetition(resumed, inputs, _digest(sample)):
             raise ConfigError(
                 f"the job has resumed at step {resumed}, but its data begins again with the first batches; "
                 "iterate with epochs(), pass a loader that has a state to register_state(), or derive the "
-                "batch from the step, and to repeat the data all the same, set checkpoint.accept_changed_job"
+                "batch from the step, and if a pass ends here, or to repeat the data all the same, set "
+                "checkpoint.accept_changed_job"
             )
         if self._compares and self._starts_over(step, _digest(sample)):
             self._started_over_at = step
+            self._passes.begin(inputs)
             return
         self._samples.setdefault(step, sample)
 
@@ -119,26 +124,40 @@ class FirstBatches:
                 self._digests.setdefault(step, digest)
         self._samples = {}
 
+    def _period(self) -> int | None:
+        """Returns the steps after which the job has been seen to return to its first batch."""
+        (first_step, first), *later = sorted(self._digests.items())
+        return next((other - first_step for other, seen in later if seen == first), None)
+
+    def _confirms_repetition(self, resumed: int, inputs: list[Tensor], digest: list[int] | None) -> bool:
+        """Returns whether the second batch repeats too, although no pass has ended at the resumed step."""
+        (first_step, _), (_, second), *_ = sorted(self._digests.items())
+        ends_pass = self._passes.end(inputs, resumed - first_step) and self._period() is None
+        return digest == second and not ends_pass
+
     def _starts_over(self, step: int, digest: list[int] | None) -> bool:
         """Returns whether this is the first batch, although the data would not have come back to it now."""
         (first_step, first), *later = sorted(self._digests.items())
         if digest != first or not later:
             return False
-        period = next((other - first_step for other, seen in later if seen == first), None)
+        period = self._period()
         one_pass = [tuple(seen) for other, seen in later if period is None or other - first_step < period]
         if len(set(one_pass)) < len(one_pass):  # there are so few batches that they repeat by chance
             return False
         return period is None or ((step - first_step) % period != 0 and not self._comm.run.asynchronous)
 
 
-def _sample(inputs: Any) -> list[Tensor]:
-    """Copies some values of each tensor, without waiting for its device."""
+def _dense_tensors(inputs: Any) -> list[Tensor]:
     tensors = [leaf for leaf in tree_leaves(inputs) if type(leaf) is Tensor][:_MAX_TENSORS]
+    return [tensor.detach() for tensor in tensors if tensor.layout == torch.strided and not tensor.is_nested]
+
+
+def _sample(tensors: list[Tensor]) -> list[Tensor]:
+    """Copies some values of each tensor, without waiting for its device."""
     if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
         return []
-    dense = (tensor.detach() for tensor in tensors if tensor.layout == torch.strided and not tensor.is_nested)
     # An odd stride rarely stays in one column, which might be padding.
-    return [tensor.reshape(-1)[:: (tensor.numel() // _SAMPLED_ELEMENTS) | 1].clone() for tensor in dense]
+    return [tensor.reshape(-1)[:: (tensor.numel() // _SAMPLED_ELEMENTS) | 1].clone() for tensor in tensors]
 
 
 def _digest(sample: list[Tensor]) -> list[int] | None:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime import rng
+from .loop_ends import LoopEnds
 from .state import TrainingState
 
 _Groups = dict[str, list[dict[str, Any]]]  # the numbers in the parameter groups, by the optimizer's name
@@ -21,6 +22,9 @@ class Loop(NamedTuple):
     unit: str
     total: int
 
+    def __str__(self) -> str:
+        return f"{self.total}-{self.unit}"
+
 
 class LoopHistory:
     """The loops that the job has run, which checkpoints keep.
@@ -28,14 +32,17 @@ class LoopHistory:
     Args:
         state: Provides the snapshots.
         optimizers: The attached ones.
+        ends: Has the weights for the code after a skipped loop.
         step: Returns the job's step.
 
     Attributes:
         first_step: That of the latest loop.
     """
 
-    def __init__(self, state: TrainingState, optimizers: OptimizerSet, step: Callable[[], int]) -> None:
-        self._state, self._optimizers, self._step = state, optimizers, step
+    def __init__(
+        self, state: TrainingState, optimizers: OptimizerSet, ends: LoopEnds, step: Callable[[], int]
+    ) -> None:
+        self._state, self._optimizers, self._ends, self._step = state, optimizers, ends, step
         self._earlier: dict[Loop, bool] = {}  # whether each has reached its total, or was left
         self._latest: Loop | None = None
         self._has_ended = False  # whether the latest one has reached its total
@@ -77,6 +84,7 @@ class LoopHistory:
 
     def begin(self, loop: Loop) -> bool:
         """Call once the job has resumed. Returns False if it had left this loop for a later one."""
+        self._ends.end_repeat()
         self._at_start = self._at_start or self._groups()
         self._is_behind &= not self._state.has_stepped
         self._is_skipping = self._is_behind and loop != self._latest and loop in self._earlier
@@ -92,6 +100,7 @@ class LoopHistory:
         return True
 
     def _begin_new(self, loop: Loop) -> None:
+        self._ends.begin_loop()
         if self._latest is not None and self._latest != loop:
             self._earlier[self._latest] = self._has_ended
         self._gap, self._at_end = (self._at_end, self._groups()), {}
@@ -102,22 +111,23 @@ class LoopHistory:
     def end(self, loop: Loop) -> None:
         """Call when a loop has no steps left, or was not begun."""
         if self._is_skipping or self._is_before_saved_state(loop):
-            self._keep_state()
+            self._keep_state(loop)
         else:
             self._has_ended = True
-            self._note_end()
+            self._note_end(loop)
 
     def leave(self, loop: Loop) -> None:
         """Call when the script breaks out of the loop that has begun last."""
         if self._follows_same and loop == self._saved_latest and self._state.has_loaded_only:
-            self._keep_state()  # the saved loop has the same total, but would have taken a step
+            self._keep_state(loop)  # the saved loop has the same total, but would have taken a step
         else:
-            self._note_end()
+            self._note_end(loop)
 
-    def _note_end(self) -> None:
+    def _note_end(self, loop: Loop) -> None:
         self._at_end, self._random_at_end = self._groups(), rng.get_state()
+        self._ends.save(str(loop))
 
-    def _keep_state(self) -> None:
+    def _keep_state(self, loop: Loop) -> None:
         self._is_behind, self._is_skipping = True, False
         self._assign(self._replaced_by_setup())
         self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
@@ -126,6 +136,7 @@ class LoopHistory:
         self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
         if self._random_before_gap:  # and so has a random split of the data
             rng.set_state(self._random_before_gap)
+        self._ends.begin_repeat(str(loop))
 
     def _replaced_by_setup(self) -> _Groups:
         """Returns the loaded values that the script may have replaced with those for its first loop."""

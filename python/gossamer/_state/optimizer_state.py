@@ -120,7 +120,7 @@ class OptimizerStates:
             load_foreign(optimizer, state_dict, type(optimizer).__name__, forms)
         else:
             with keeping_form(optimizer, None):
-                optimizer.load_state_dict(state_dict)
+                load_in_place(optimizer, state_dict)
 
     def restore_groups(self, optimizer: Optimizer) -> None:
         """Undoes changes of the parameter groups since they were loaded, unless a step has followed."""
@@ -146,6 +146,19 @@ class OptimizerStates:
                 f"this {type(optimizer).__name__} has saved state but was not attached; pass it to join(), "
                 "or call attach(optimizer) once it exists"
             )
+
+
+def load_in_place(owner: Any, state: Any) -> None:
+    """Calls ``load_state_dict()``. An optimizer keeps its groups, in which the script may set its rates."""
+    if getattr(type(owner), "load_state_dict", None) is not Optimizer.load_state_dict:
+        owner.load_state_dict(state)
+        return
+    groups = list(owner.param_groups)
+    owner.load_state_dict(state)
+    for group, loaded in zip(groups, list(map(dict, owner.param_groups)), strict=True):
+        group.clear()
+        group.update(loaded)
+    owner.param_groups[:] = groups
 
 
 def keep_only_groups(entry: dict[str, Any]) -> None:

@@ -6,13 +6,14 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from .._comm.tensors import local
 from .._optim.hyperparameters import copy_values
 from .._runtime import rng
+from .optimizer_state import load_in_place
 from .replica import assign
 
 
@@ -23,6 +24,10 @@ class Snapshot:
         tensors = {id(leaf): leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)}
         self._state = copy.deepcopy(state, dict(tensors))
         self._values = [(tensor, local(tensor).detach().to("cpu", copy=True)) for tensor in tensors.values()]
+
+    def copies(self) -> Any:
+        """Returns the state dict with the copies in place of its tensors."""
+        return copy.deepcopy(self._state, {id(tensor): value for tensor, value in self._values})
 
     def restore(self) -> Any:
         """Writes the values back into those tensors, and returns the state dict."""
@@ -48,21 +53,28 @@ class KeptState:
         """Keeps the present state of these optimizers or registered objects."""
         self._others.update({name: (owner, Snapshot(owner.state_dict())) for name, owner in owners.items()})
 
-    def restore_others(self) -> None:
+    def module_copies(self) -> dict[str, Any]:
+        """Returns the kept states of the registered modules, and leaves those as they are."""
+        others = self._others.items()
+        return {name: snapshot.copies() for name, (owner, snapshot) in others if isinstance(owner, nn.Module)}
+
+    def restore_others(self, with_modules: bool = True) -> None:
         """Restores everything but the model."""
         for owner, snapshot in self._others.values():
+            if isinstance(owner, nn.Module) and not with_modules:
+                continue
             state = snapshot.restore()
             # An optimizer that has gained parameters has another name, under which it loads its saved state.
             if not isinstance(owner, Optimizer) or _count_groups(state) in (None, len(owner.param_groups)):
-                owner.load_state_dict(state)
+                load_in_place(owner, state)
         rng.set_state(self._random, self._gpu)
 
     @contextlib.contextmanager
     def in_effect(self) -> Iterator[None]:
-        """Like ``restore_others()``, but the script keeps the values that it has given parameter groups."""
+        """Like ``restore_others()``, but the script keeps its modules and the values of parameter groups."""
         optimizers = [owner for owner, _ in self._others.values() if isinstance(owner, Optimizer)]
         values = [list(map(copy_values, optimizer.param_groups)) for optimizer in optimizers]
-        self.restore_others()
+        self.restore_others(with_modules=False)
         yield
         for optimizer, groups in zip(optimizers, values, strict=True):
             for group, own in zip(optimizer.param_groups, groups, strict=True):

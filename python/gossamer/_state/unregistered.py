@@ -9,13 +9,14 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from torch.optim.swa_utils import AveragedModel
 
 from .._comm.communicator import Communicator
 from .._comm.serialization import encode
+from .._comm.tensors import checksum, local
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .observed_calls import ObservedCalls
@@ -112,11 +113,6 @@ class UnregisteredObjects:
         finally:
             self._is_in_call = False
 
-    def note_copy(self, module: nn.Module) -> None:
-        """The script has updated this copy of the model by hand."""
-        if not any(module in list(owner.modules()) for owner in self._used if isinstance(owner, nn.Module)):
-            self._seen[module] = None
-
     def is_new(self, value: Any) -> bool:
         """Returns whether an object is neither registered nor has been used."""
         return value not in self._used and not self._search(value)
@@ -150,14 +146,16 @@ class UnregisteredObjects:
                 if isinstance(value, nn.Module):
                     return f"a copy of the model ({type(value).__name__})", "ema"
                 return f"the {type(value).__name__}", "scheduler"
-        # A scheduler that has not been called since joining has only left this mark.
-        marked = [each for each in self._optimizers.updaters if hasattr(each.step, "_wrapped_by_lr_sched")]
-        if marked:
+        if marked := self.scheduled_optimizers():
             parts = (part for value in self._registered for part in _parts(value))
             scheduled = {id(_optimizer_of(part)) for part in parts if not isinstance(part, Optimizer)}
             if any(id(optimizer) not in scheduled for optimizer in marked):
                 return "the learning-rate scheduler", "scheduler"
         return None
+
+    def scheduled_optimizers(self) -> list[Optimizer]:
+        """Returns those that an LRScheduler has marked, even one that has not been called since joining."""
+        return [each for each in self._optimizers.updaters if hasattr(each.step, "_wrapped_by_lr_sched")]
 
     def _search(self, value: Any) -> bool:
         """Returns whether an object is part of the model or of a registered object."""
@@ -211,3 +209,12 @@ def _parts(value: Any, depth: int = 4) -> Iterator[Any]:
         members = [*members, *(value.values() if isinstance(value, Mapping) else value)]
     for member in members:
         yield from _parts(member, depth - 1)
+
+
+def has_weights_of(module: nn.Module, model: nn.Module) -> bool:
+    """Returns whether a module's parameters are the model's, perhaps on another device or in another type."""
+
+    def are_equal(theirs: Tensor, own: Tensor) -> bool:
+        return checksum(theirs) == checksum(local(own).detach().to(local(theirs)))
+
+    return all(map(are_equal, module.parameters(), model.parameters()))

@@ -21,11 +21,14 @@ from .._runtime.errors import ConfigError, Error
 from .._runtime.loop import ExplicitLoop
 from .._runtime.peer import WorkerHandle
 from .._state.first_batches import FirstBatches
+from .._state.learning_rates import LearningRates
 from .._state.loads import WeightLoadTracker
+from .._state.loop_ends import LoopEnds
 from .._state.loop_history import Loop, LoopHistory
-from .._state.model_copies import ModelCopies, has_weights_of
 from .._state.replica import ModelReplica
 from .._state.state import TrainingState
+from .._state.unregistered import has_weights_of
+from .._state.weight_averages import WeightAverages, has_compiled
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction, Evaluations
 from .hooks import StepHooks
@@ -34,6 +37,7 @@ from .step import TrainingStep
 
 _Item = TypeVar("_Item")
 _FIRST_ITERATIONS = 5  # of a loop, in which an unregistered object is refused
+_MAX_OBSERVED_ITERATIONS = 16  # of a process, whose script may have many short loops
 
 
 class StepBoundaries:
@@ -51,7 +55,6 @@ class StepBoundaries:
         backward: Observes its backward passes.
         evaluations: Runs the script's evaluation function.
         resumes: Whether the job has resumed, or the script has called ``resume()``.
-        after_loop: Called when ``steps()`` or ``epochs()`` has no steps left.
         first_batches: Notices data that starts over.
     """
 
@@ -128,15 +131,26 @@ class StepBoundaries:
         state.epochs.declare_batches = self.step.declare_batches
         self._hooks = StepHooks(comm, optimizers, self.step, self.evaluations.check_personal_optimizer)
         self.backward = self._hooks.backward
-        self._history = LoopHistory(state, optimizers, lambda: self.loop.step)
+        self._ends = LoopEnds(comm, state, lambda: self._is_resumable)
+        self._history = LoopHistory(state, optimizers, self._ends, lambda: self.loop.step)
         self.first_batches = FirstBatches(comm)
-        state.records.update(loops=self._history, first_batches=self.first_batches)
-        self._copies = ModelCopies(comm)
+        self._averages = WeightAverages(comm)
+        self._rates = LearningRates(optimizers.lr, not (state.changes.accepts or comm.run.asynchronous))
+        state.records.update(
+            loops=self._history,
+            loop_ends=self._ends,
+            first_batches=self.first_batches,
+            averages=self._averages,
+            rates=self._rates,
+        )
         state.on_undo = loads.mark
-        self.after_loop: Callable[[], None] = lambda: None
         self._watched: object = None  # the latest loop
         self._iterations = 0  # of the latest loop, in this process
         self._has_warned = False  # about an unregistered object
+        self._observed = 0  # the iterations in which this process has looked for averages
+        self._is_observed = False  # whether the current one is among them
+        self._has_unsaved_average = False
+        self._has_checkpoints = False  # `_is_resumable`, for the steady steps
 
     def watch_loop(self, loop: Iterator[_Item], unit: str = "", total: int = 0) -> Iterator[_Item]:
         """Yields the items of ``steps()`` or ``epochs()``, and tells the checks about a ``break``.
@@ -145,22 +159,23 @@ class StepBoundaries:
         """
         name = Loop(unit, int(total))
         self._iterations, self._watched = 0, name
-        self._copies.stop()
+        self._averages.stop()
         self._state.unregistered.begin_loop()
         if unit:
             self.loop.continue_run()
         try:
             if not unit or self._history.begin(name):
+                if unit and self._history.first_step == self.loop.step:
+                    self._rates.begin_loop()
                 yield from loop
             if unit:
                 self._history.end(name)
-                self.after_loop()
         except GeneratorExit:
             # An abandoned loop may be finalized at any time, also during a call of the worker.
             if WorkerHandle.current() is self._peer:
                 with contextlib.suppress(Error, Terminated):
                     if self._watched is name:
-                        self._copies.stop()
+                        self._averages.stop()
                     if unit and self._watched is name:
                         self._history.leave(name)
                     for check in self._checks:
@@ -172,7 +187,7 @@ class StepBoundaries:
         if not self._hooks.in_optimizer:
             self.step.before_collective(name)
         if self._state.is_kept and not (self._replica.is_averaged or self.step.state.passes):
-            self._state.undo_changes()  # it may save or average the model
+            self._ends.before_collective(name)
         if name == "finish()" and self.loop.has_started:
             self._require_claimed(self._state.unregistered.unclaimed_modules())
         for check in self._checks:
@@ -231,10 +246,9 @@ class StepBoundaries:
         """Collective: swaps in the averaged model."""
         self.before_collective("averaged_model()")
         self.step.before_using_model()
-        self._note_copies()  # one that the block overwrites differs from the local model, but has no state
         self.guard.check()
         self._comm.check_model()
-        with self._peer.evaluation(Attendance.REQUIRED):
+        with self._averages.paused(), self._peer.evaluation(Attendance.REQUIRED):
             self._buffers.synchronize()
             # An exchange that only one side has applied would bias the mean.
             if self._peer.run.asynchronous and not self._loads.is_final:
@@ -266,6 +280,8 @@ class StepBoundaries:
     def _begin_iteration(self) -> None:
         if self._iterations < _FIRST_ITERATIONS:
             self._check_unregistered()
+            self._observe_averages()
+            self._has_checkpoints = self._is_resumable
         self._iterations += 1
         if not self.first_batches.is_done and self.loop.open_total:
             self._watch_first_batches()
@@ -275,11 +291,14 @@ class StepBoundaries:
     def _end_iteration(self, has_stepped: bool) -> None:
         self.backward.forget_pass()
         self.step.end_iteration(has_stepped)
-        if self._iterations < _FIRST_ITERATIONS:
-            self._note_copies()
+        if self._is_observed:
+            self._is_observed = False
+            self._has_unsaved_average |= self._averages.has_found_unsaved(self._state.read_saved_tensors)
         # Loops may or may not advance their schedulers if GradScaler skips a step.
         if self.step.updated_in_iteration:
             self._state.end_iteration()
+            if self._has_checkpoints:
+                self._note_rate()
 
     def _after_step(self) -> None:
         if self.step.taken == 2:  # every regular optimizer has been attached by now
@@ -288,8 +307,8 @@ class StepBoundaries:
                 self._state.check_optimizers()
         if not self.loop.in_iteration:
             self.evaluations.end_plain_step()
-        elif self._iterations < _FIRST_ITERATIONS and self._is_resumable:
-            self._copies.watch()
+        elif self._is_observed:
+            self._averages.start()
 
     # Objects that would start over
 
@@ -299,9 +318,22 @@ class StepBoundaries:
         checkpointer = self._peer.checkpointer
         return checkpointer.enabled and (self.resumes or checkpointer.requested or not WorkerHandle.simulated)
 
-    def _note_copies(self) -> None:
-        for module in self._copies.updated():
-            self._state.unregistered.note_copy(module)
+    def _observe_averages(self) -> None:
+        """The observer begins only after the step if that may run compiled code."""
+        self._averages.stop()  # the script may have left the last iteration
+        is_early = self._iterations + 1 < _FIRST_ITERATIONS and self._observed < _MAX_OBSERVED_ITERATIONS
+        self._is_observed = is_early and self._is_resumable
+        self._observed += self._is_observed
+        if self._is_observed and self._iterations > 0 and not has_compiled():
+            self._averages.start()
+
+    def _note_rate(self) -> None:
+        epochs = self._state.epochs
+        # One of PyTorch's schedulers has its own count, and may change the rate at any milestone.
+        has_short_length = (
+            epochs.has_told_short_length and not self._state.unregistered.scheduled_optimizers()
+        )
+        self._rates.add(self.step.last_lr, max(self._history.first_step, epochs.first_step), has_short_length)
 
     def _watch_first_batches(self) -> None:
         if not self._is_resumable:
@@ -321,6 +353,9 @@ class StepBoundaries:
         if self._has_warned or not (is_resumable or run.elastic or run.asynchronous):
             return
         found = unregistered.find()
+        if not found and self._has_unsaved_average:
+            found = "a moving average of the weights", "ema"
+            self._refuse_late_average()
         if not found:
             return
         description, name = found
@@ -335,6 +370,17 @@ class StepBoundaries:
                 f"{description} is not registered, so it does not follow the step of a peer that resumes, "
                 f"rejoins or runs asynchronously; {remedy}",
                 stacklevel=2,
+            )
+
+    def _refuse_late_average(self) -> None:
+        """The first steps of the job had none, so the script has begun it later."""
+        if self._state.changes.accepts:
+            self._averages.is_strict = False
+        elif self._averages.is_strict and self._state.has_loaded and self.resumes and not self.loop.rejoined:
+            raise ConfigError(
+                "the job has resumed, but a moving average of the weights is not registered, so it has "
+                "started over; call gossip.register_state(ema=ema) before the loop, so that later "
+                "checkpoints have it"
             )
 
     def _require_claimed(self, classes: list[str]) -> None:

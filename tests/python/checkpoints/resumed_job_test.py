@@ -8,12 +8,10 @@ import warnings
 
 import pytest
 import torch
+from helpers.resumable import job, run
 from helpers.training import raises, scalar_model
-from launching import launch
 from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
-
-import gossamer
 
 
 @pytest.fixture(autouse=True)
@@ -25,19 +23,6 @@ def working_directory(tmp_path, monkeypatch):
 def accept(monkeypatch):
     """Returns a function after which jobs have the setting checkpoint.accept_changed_job, or lack it."""
     return lambda value=True: monkeypatch.setenv("GOSSAMER_CHECKPOINT_ACCEPT_CHANGED_JOB", str(value).lower())
-
-
-def run(function, *args, **kwargs):
-    return launch(function, 1, *args, **kwargs)[0]
-
-
-@contextlib.contextmanager
-def job(model, optimizer, **settings):
-    with (
-        contextlib.suppress(SystemExit),
-        gossamer.join(model, optimizer, **{"out": "out", **settings}) as gossip,
-    ):
-        yield gossip
 
 
 def take_step(gossip, optimizer, stop=None, x=1.0):
@@ -352,13 +337,13 @@ def only_read(other, model):
 )
 def test_copy_that_the_script_updates_by_hand_must_be_registered(update, registers, is_refused):
     def train():
-        model, original = scalar_model(), torch.nn.Module.state_dict
+        model = scalar_model()
         optimizer, other = torch.optim.SGD(model.parameters(), lr=0.01), copy.deepcopy(model)
         with job(model, optimizer) as gossip:
             if registers:
                 gossip.register_state(ema=torch.nn.ModuleList([other]))
             for step in gossip.steps(8):
-                assert torch.nn.Module.state_dict is original and not (is_refused and step > 0)
+                assert not (is_refused and step > 0)
                 take_step(gossip, optimizer)
                 update(other, model)
 
@@ -375,7 +360,7 @@ def own_average(stop=None, registers=False, every=10, fails=False):
             gossip.register_state(ema=total)
         for _ in gossip.steps(20):
             take_step(gossip, optimizer, stop)
-            total.weight.data += model.weight.data  # which calls no method of the copy
+            total.weight.data += model.weight.item()  # which no observer of tensors can follow
             if gossip.step % every == 0:
                 gossip.average_module(total)
         if fails:

@@ -1,0 +1,119 @@
+"""Refuses a resumed job whose learning rate does not continue where it was.
+
+A script that assigns its rates has no object that could be found. Whether it computes them from the step, or
+from a counter that starts over, shows only in the rates of a resumed job.
+"""
+
+import itertools
+import math
+from collections.abc import Callable
+from typing import Any
+
+from .._runtime.errors import ConfigError
+
+_KEPT_RATES = 3  # a scheduler that steps after the optimizer leaves the first resumed step its saved rate
+_JUMP = 2.5  # relative to the changes in the steps on either side
+
+
+class LearningRates:
+    """Keeps the first different rates of the job and of its *part*, which is the current epoch or loop.
+
+    Args:
+        next_rate: Returns the rate that the optimizers have now.
+        is_checked: Whether to compare a resumed job at all.
+    """
+
+    def __init__(self, next_rate: Callable[[], float], is_checked: bool) -> None:
+        self._next_rate, self._is_checked = next_rate, is_checked
+        self._of_job: list[float] = []
+        self._of_part: list[float] = []
+        self._part_step = 0
+        self._is_cyclic = False  # whether the job has repeated such rates by itself
+        self._earlier = self._latest = math.nan  # of the last two steps
+        # While a resumed job is compared: the first rates that it must not repeat, and its own.
+        self._beginnings: list[list[float]] = []
+        self._resumed: list[float] = []
+        self._around_resume: list[float] = []  # of the two steps before it, and of those after it
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "first": [list(self._of_job), list(self._of_part)],
+            "part_step": self._part_step,
+            "is_cyclic": self._is_cyclic,
+            "last": [self._earlier, self._latest, self._next_rate()],
+        }
+
+    def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
+        if not state:
+            return
+        self._of_job, self._of_part = map(list, state["first"])
+        self._part_step, self._is_cyclic = state["part_step"], state["is_cyclic"]
+        self._earlier, self._latest, upcoming = state["last"]
+        if own and self._is_checked:
+            self._resumed, self._around_resume = [], [self._earlier, self._latest]
+            # If the saved rate is a first one, the stopped job had come back to it.
+            beginnings = [list(first) for first in state["first"] if len(first) > 1 and first[0] != upcoming]
+            self._beginnings = [] if self._is_cyclic else beginnings
+
+    def begin_loop(self) -> None:
+        """Call when a new loop begins, which may have a warm-up of its own."""
+        self._beginnings = []
+
+    def add(self, rate: float, part_step: int, has_short_length: bool) -> None:
+        """Call after each step.
+
+        Args:
+            rate: That of the step.
+            part_step: The step with which the part began.
+            has_short_length: Whether the script may compute it from the length of the rest of an epoch.
+
+        Raises:
+            ConfigError: The rates of a resumed job do not follow from those before.
+        """
+        if math.isnan(rate):
+            return
+        if part_step != self._part_step:
+            if not self._resumed:  # the job has resumed at the end of the saved part
+                self._beginnings = [first for first in self._beginnings if first == self._of_job]
+            self._part_step, self._of_part = part_step, []
+        if self._beginnings:
+            self._refuse_repetition(rate)
+        if self._around_resume:
+            self._refuse_jump(rate, has_short_length)
+        for first in self._of_job, self._of_part:
+            if first[:2] == [self._latest, rate] != self._resumed:
+                self._is_cyclic = True
+            if len(first) < _KEPT_RATES and first[-1:] != [rate]:
+                first.append(rate)
+        self._earlier, self._latest = self._latest, rate
+
+    def _refuse_repetition(self, rate: float) -> None:
+        if self._resumed[-1:] == [rate]:
+            return
+        self._resumed.append(rate)
+        for first in self._beginnings:
+            if len(self._resumed) == len(first) and self._resumed[-2:] == first[-2:]:
+                raise ConfigError(
+                    f"the job has resumed, but its learning rate begins again with {first[-2]:.6g} and "
+                    f"{first[-1]:.6g}, as it did earlier; compute it from gossip.step instead of a counter "
+                    "or enumerate(), or call gossip.register_state(scheduler=scheduler) in a new job, and if "
+                    "a cycle of the schedule ends here, set checkpoint.accept_changed_job"
+                )
+        if len(self._resumed) == _KEPT_RATES:
+            self._beginnings, self._resumed = [], []
+
+    def _refuse_jump(self, rate: float, has_short_length: bool) -> None:
+        rates = self._around_resume
+        rates.append(rate)
+        if len(rates) < 2 + _KEPT_RATES:
+            return
+        self._around_resume = []
+        changes = [abs(new - old) for old, new in itertools.pairwise(rates)]
+        for index in 1, 2:
+            if has_short_length and changes[index] > _JUMP * max(changes[index - 1], changes[index + 1]):
+                raise ConfigError(
+                    "the job has resumed within an epoch, and its learning rate jumps from "
+                    f"{rates[index]:.6g} to {rates[index + 1]:.6g}; len(batches) counts only the remaining "
+                    "batches, so compute the rate from gossip.step and len(loader), and if the schedule does "
+                    "jump here, set checkpoint.accept_changed_job"
+                )

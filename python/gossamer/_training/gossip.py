@@ -38,8 +38,9 @@ from .._runtime.topology import Links, Neighbours, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import EpochBatches
 from .._state.loads import WeightLoadTracker
+from .._state.registered import Stateful
 from .._state.replica import ModelReplica
-from .._state.state import Stateful, StatePart, TrainingState
+from .._state.state import StatePart, TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction
 from .losses import to_float
@@ -604,9 +605,8 @@ class Gossip:
         algorithm as published, that function clips the local gradient.
 
         Call it on all processes, after ``backward()`` and GradScaler's ``unscale_()``. Where gradients are
-        not averaged, the norm is an estimate, and the local gradient may stay above ``max_norm``. Only an
-        unusually large gradient waits for the other peers. To detect one, the call waits for the device
-        unless ``max_norm`` is infinite.
+        not averaged, the norm is an estimate, and the local gradient may stay above ``max_norm``. The default
+        may hold back a part of an unusually large gradient, and add it to the next step's.
 
         Args:
             max_norm: The largest norm of the averaged gradient. With ``math.inf``, the norm is only measured.
@@ -1094,7 +1094,12 @@ class Gossip:
 
     # Checkpoints
 
-    def register_state(self, *, owner: str | None = None, **objects: Stateful) -> None:
+    def register_state(
+        self,
+        *,
+        owner: str | None = None,
+        **objects: Stateful | Tensor | Sequence[Tensor] | Mapping[Any, Tensor],
+    ) -> None:
         """Includes objects in checkpoints and in the state that a rejoining peer receives.
 
         If state was already loaded under an object's name, the object is restored immediately.
@@ -1104,7 +1109,8 @@ class Gossip:
             owner: ``"job"`` if any peer's copy of the state will do, or ``"rank"`` if a process must never
                 load another's. By default, data loaders and other iterables belong to the rank. Modules,
                 mappings and all other objects belong to the job.
-            **objects: Objects with ``state_dict()`` and ``load_state_dict()``, such as a scheduler.
+            **objects: Objects with ``state_dict()`` and ``load_state_dict()``, such as a scheduler. A tensor,
+                or a list or dict of tensors, is restored in place.
 
         Raises:
             ConfigError: A state dict contains an object that would need pickling, or a scheduler could not

@@ -36,13 +36,17 @@ SECTIONS = {
     ],
     "NumPy": ["Session"],
     "Topologies": ["Topology", "Links", "Neighbours"],
-    "Utilities": ["launch", "simulate", "sweep", "Task", "partition", "results", "Results"],
+    "Utilities": ["launch", "simulate", "sweep", "Task", "Peer", "partition", "results", "Results"],
     "Figures and tables": ["plot"],
     "Exceptions": ["Error", "ConfigError", "PeerLostError", "QueueFullError", "SourceLostError"],
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
 ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.columns.PROGRESS"]
-OTHER_TYPES = ["_state.epochs.EpochBatches", "_framework.gossip.FrameworkGossip", "_state.state.Stateful"]
+OTHER_TYPES = [
+    "_state.epochs.EpochBatches",
+    "_framework.gossip.FrameworkGossip",
+    "_state.registered.Stateful",
+]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {
     "fault tolerance guide": "../guides/unreliable-machines.md",

@@ -117,19 +117,20 @@ def _sparse_parts(gradient: Tensor, offset: int) -> tuple[Tensor, Tensor]:
 
 def are_finite(gradients: Sequence[Tensor | None]) -> list[bool]:
     """Checks each gradient with one pass over the data, and waits for the device."""
-    magnitudes = [0.0] * len(gradients)
+    finite = [True] * len(gradients)
     groups = {}  # the gradients that PyTorch has to measure, by index
     for index, gradient in enumerate(gradients):
         if gradient is None:
             continue
-        if _is_host_array(gradient):
-            magnitudes[index] = _host_magnitude(gradient)
-        else:
+        magnitude = _host_magnitude(gradient)
+        if magnitude is None:
             groups[index] = [stored_values(gradient)]
-    wait = measure_magnitudes(list(groups.values()))
-    for index, magnitude in zip(groups, wait(), strict=True):
-        magnitudes[index] = magnitude
-    return list(map(math.isfinite, magnitudes))
+        else:
+            finite[index] = math.isfinite(magnitude)
+    if groups:
+        for index, magnitude in zip(groups, measure_magnitudes(list(groups.values()))(), strict=True):
+            finite[index] = math.isfinite(magnitude)
+    return finite
 
 
 def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[float]]:
@@ -142,8 +143,9 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
     batches: dict[tuple[torch.device, torch.dtype], list[tuple[int, Tensor]]] = {}
     for index, group in enumerate(groups):
         for tensor in group:
-            if _is_host_array(tensor):  # PyTorch does not vectorize this norm on a CPU
-                known.append((index, _host_magnitude(tensor)))
+            magnitude = _host_magnitude(tensor)
+            if magnitude is not None:
+                known.append((index, magnitude))
                 continue
             for part in _float_parts(local(tensor)):
                 batches.setdefault((part.device, part.dtype), []).append((index, part))
@@ -166,12 +168,11 @@ def measure_magnitudes(groups: Sequence[Sequence[Tensor]]) -> Callable[[], list[
     return wait
 
 
-def _is_host_array(tensor: Tensor) -> bool:
+def _host_magnitude(tensor: Tensor) -> float | None:
+    """Measures a plain array on the host, for which PyTorch does not vectorize this norm."""
     is_plain = type(tensor) is Tensor and tensor.layout is torch.strided and tensor.dtype in FLOAT_TYPES
-    return is_plain and tensor.is_cpu and tensor.is_contiguous()
-
-
-def _host_magnitude(tensor: Tensor) -> float:
+    if not (is_plain and tensor.is_cpu and tensor.is_contiguous()):
+        return None
     return max_magnitude(tensor.data_ptr(), tensor.numel(), FLOAT_TYPES[tensor.dtype])
 
 

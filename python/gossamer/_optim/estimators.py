@@ -1,5 +1,6 @@
 """All estimators of a peer, behind the interface of one."""
 
+from collections.abc import Callable
 from typing import Any
 
 from .._comm.communicator import Communicator
@@ -40,33 +41,44 @@ class Estimators(Estimator):
             "spikes": self.spikes,  # at the end of a step, it needs the copies of the previous one
             "statistics": remembered,
         }
+        self._before_update = self._methods("before_update")
+        self._after_update = self._methods("after_update")[::-1]
+        self._end_updates = self._methods("end_updates")[::-1]
+        self._end_step = self._methods("end_step")
+
+    def _methods(self, name: str) -> list[Callable[..., None]]:
+        """Returns that method of each estimator in which it does anything."""
+        default = getattr(Estimator, name)
+        return [
+            getattr(each, name) for each in self._all.values() if getattr(type(each), name) is not default
+        ]
 
     def before_update(self, update: Update) -> None:
         self.lr_scale.classify(update)
-        for estimator in self._all.values():
-            estimator.before_update(update)
+        for method in self._before_update:
+            method(update)
         # The optimizer may free its gradients, and so may the script if it runs out of memory.
         update.dense, update.sparse = {}, {}
 
     def after_update(self, update: Update) -> None:
-        for estimator in reversed(self._all.values()):
-            estimator.after_update(update)
+        for method in self._after_update:
+            method(update)
 
     def cancel_update(self, update: Update) -> None:
         for estimator in reversed(self._all.values()):
             estimator.cancel_update(update)
 
     def end_updates(self) -> None:
-        for estimator in reversed(self._all.values()):
-            estimator.end_updates()
+        for method in self._end_updates:
+            method()
 
     def copy_within_node(self, source: int, is_behind: bool) -> None:
         for estimator in self._all.values():
             estimator.copy_within_node(source, is_behind)
 
     def end_step(self) -> None:
-        for estimator in self._all.values():
-            estimator.end_step()
+        for method in self._end_step:
+            method()
 
     def state_dict(self) -> dict[str, Any]:
         return {name: estimator.state_dict() for name, estimator in self._all.items()}

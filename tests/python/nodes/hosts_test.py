@@ -42,10 +42,11 @@ def small_buckets(monkeypatch):
     monkeypatch.setattr(node_reducer, "BUCKET_BYTES", 40)
 
 
-def clipped_step(model, optimizer, loss):
+def clipped_step(model, optimizer, loss, context=contextlib.nullcontext):
     optimizer.zero_grad()
     loss.backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+    with context():
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3)
     optimizer.step()
 
 
@@ -288,7 +289,8 @@ def test_processes_may_skip_steps_and_finish_early(lengths, exact_steps, overlap
                 optimizer.zero_grad()
                 if losses := [loss_of(model, step, shard) for shard in shards if has_batch(shard, step)]:
                     with undamped() if len(losses) < len(shards) else contextlib.nullcontext():
-                        clipped_step(model, optimizer, sum(losses) / divisor)
+                        # By the node's own norm, because an estimate lacks the processes that skip.
+                        clipped_step(model, optimizer, sum(losses) / divisor, gossip.no_sync)
         return flat(model)
 
     expected = launch(lambda: fit([2 * rank(), 2 * rank() + 1], 2), 2)[0]

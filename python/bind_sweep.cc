@@ -8,6 +8,7 @@
 #include "base/text_file.h"
 #include "base/yaml.h"
 #include "python/binding.h"
+#include "python/task_config.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/option_list.h"
 #include "runtime/config/shorthands.h"
@@ -18,7 +19,10 @@ namespace gossamer {
 namespace {
 
 using Sets = std::vector<std::pair<std::string, std::string>>;
-using Row = std::map<std::string, double>;
+using Values = std::map<std::string, double>;
+
+// The values of the run, and for each metric those of the peers' own models.
+using Row = std::pair<Values, std::map<std::string, std::vector<double>>>;
 
 nb::object scalar_to_python(std::string text, YamlType type) {
   switch (type) {
@@ -132,42 +136,49 @@ Result<Split> cached_data(const RunConfig& run, const std::string& contents) {
   return data;
 }
 
+Row make_row(Values run, const Values& averaged, const std::vector<Evaluation>& peers) {
+  Row row{std::move(run), {}};
+  for (const auto& [name, value] : averaged) row.first["averaged_" + name] = value;
+  for (const Evaluation& peer : peers) {
+    row.second["local_test_loss"].push_back(peer.loss);
+    row.second["local_accuracy"].push_back(peer.accuracy);
+    for (const auto& [name, value] : peer.scalars) row.second[name].push_back(value);
+  }
+  return row;
+}
+
 std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
   double steps = 0;
-  double finished = 0;
   double bytes = 0;
-  double local_loss = 0;
-  double local_accuracy = 0;
+  std::vector<Evaluation> finished;
   for (const sim::PeerOutcome& peer : outcome.peers) {
     bytes += static_cast<double>(peer.bytes_sent);
     if (peer.crashed || peer.evicted) continue;
-    ++finished;
     steps += static_cast<double>(peer.steps);
-    local_loss += peer.loss;
-    local_accuracy += peer.accuracy;
+    finished.push_back({.loss = peer.loss, .accuracy = peer.accuracy, .scalars = peer.scalars});
   }
+  steps /= static_cast<double>(finished.size());
   std::vector<Row> rows;
   for (const sim::CurvePoint& point : outcome.curve)
     // The final result replaces a point at the last step, which was evaluated on a subset of the test set.
-    if (outcome.error || static_cast<double>(point.step) < steps / finished)
-      rows.push_back({{"step", static_cast<double>(point.step)},
-                      {"seconds", point.seconds},
-                      {"bytes_sent", point.bytes_per_peer},
-                      {"loss", point.loss},
-                      {"test_loss", point.test_loss},
-                      {"accuracy", point.accuracy},
-                      {"local_accuracy", point.local_accuracy},
-                      {"consensus_distance", point.consensus_distance}});
+    if (outcome.error || static_cast<double>(point.step) < steps)
+      rows.push_back(make_row({{"step", static_cast<double>(point.step)},
+                               {"seconds", point.seconds},
+                               {"bytes_sent", point.bytes_per_peer},
+                               {"loss", point.loss},
+                               {"test_loss", point.test_loss},
+                               {"accuracy", point.accuracy},
+                               {"consensus_distance", point.consensus_distance}},
+                              point.scalars, point.local));
   if (!outcome.error)
-    rows.push_back({{"step", steps / finished},
-                    {"seconds", outcome.seconds},
-                    {"bytes_sent", bytes / static_cast<double>(outcome.peers.size())},
-                    {"loss", outcome.train_loss},
-                    {"test_loss", outcome.loss},
-                    {"accuracy", outcome.accuracy},
-                    {"local_test_loss", local_loss / finished},
-                    {"local_accuracy", local_accuracy / finished},
-                    {"consensus_distance", outcome.consensus_distance}});
+    rows.push_back(make_row({{"step", steps},
+                             {"seconds", outcome.seconds},
+                             {"bytes_sent", bytes / static_cast<double>(outcome.peers.size())},
+                             {"loss", outcome.train_loss},
+                             {"test_loss", outcome.loss},
+                             {"accuracy", outcome.accuracy},
+                             {"consensus_distance", outcome.consensus_distance}},
+                            outcome.scalars, finished));
   return rows;
 }
 
@@ -210,6 +221,7 @@ void bind_trial_config(nb::module_& module) {
       "The length of the exact start, unless the run shortens it on a slow link.");
   type.def_prop_ro("unused_warning", [](const Config& self) { return self.run.unused_warning; });
   type.def("to_yaml", [](const Config& self) { return to_yaml(self.run); });
+  type.def("task_config", [](const Config& self) { return TaskConfig{self.run}; });
   type.def("set_seed", &set_seed, "stream"_a, "seed"_a);
   type.def("make_probe", &make_probe, "Keeps the communication, and minimizes the computation.");
   type.def(
@@ -232,7 +244,8 @@ void bind_trial_config(nb::module_& module) {
         return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out, torch); });
       },
       "network"_a, "points"_a, "evaluate"_a, "out"_a, "torch"_a.none() = nb::none(),
-      "Runs the built-in trainer. Returns its curve, and its error or an empty string.");
+      "Runs the built-in trainer. Returns its curve, and its error or an empty string. Each point of the "
+      "curve has the values of the run, and those of each peer's model.");
   type.def_prop_rw(
       "steps", [](const Config& self) { return self.run.trainer.steps; },
       [](Config& self, std::uint64_t steps) { self.run.trainer.steps = steps; });

@@ -1,11 +1,11 @@
-// Binds the built-in trainer with a PyTorch task. gossamer/_experiments/task_model.py is the other side.
+// Binds the built-in trainer with a PyTorch task. gossamer/_experiments/task_trainer.py is the other side.
 #include <fmt/format.h>
 
 #include <cstring>
-#include <numeric>
 
 #include "base/file.h"
 #include "python/binding.h"
+#include "python/task_config.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/placement.h"
 #include "runtime/launcher/exit_code.h"
@@ -54,7 +54,7 @@ struct GradientBatch {
   }
 };
 
-// Calls the methods of a TaskModel. Create and destroy it with the GIL.
+// Calls the methods of a TaskTrainer. Create and destroy it with the GIL.
 class PythonTorchModel final : public TorchModel {
  public:
   explicit PythonTorchModel(nb::object model) : model_(std::move(model)) {}
@@ -86,33 +86,43 @@ class PythonTorchModel final : public TorchModel {
     return status;
   }
 
-  Result<Evaluation> evaluate(const EvaluationRequest& request) override {
-    std::pair<double, double> result;
-    const std::vector<std::int64_t> rows(request.rows.begin(), request.rows.end());
-    GOSSAMER_TRY(call_python([&] {
-      result = nb::cast<decltype(result)>(
-          model_.attr("evaluate")(to_bytearray(request.model), to_bytearray(request.buffers),
-                                  to_bytearray<std::int64_t>(rows), request.uses_training_set, request.seed));
-    }));
-    return Evaluation{result.first, result.second};
+  Result<> evaluate(std::span<EvaluationRequest* const> requests) override {
+    constexpr std::size_t kCopiedBytes = 4 << 20;
+    const EvaluationRequest& first = *requests.front();
+    const std::size_t bytes = first.model.size_bytes() + first.buffers.size();
+    const std::size_t count = std::max<std::size_t>(kCopiedBytes / bytes, 1);
+    for (std::size_t done = 0; done < requests.size(); done += count) {
+      const auto part = requests.subspan(done, std::min(count, requests.size() - done));
+      GOSSAMER_TRY(call_python([&] { evaluate_copies(part); }));
+    }
+    return {};
   }
 
  private:
+  void evaluate_copies(std::span<EvaluationRequest* const> requests) {
+    std::vector<float> weights;
+    std::vector<std::byte> buffers;
+    std::vector<TestRows> samples;
+    std::vector<std::uint64_t> seeds;
+    weights.reserve(requests.size() * requests.front()->model.size());
+    for (const EvaluationRequest* request : requests) {
+      weights.insert(weights.end(), request->model.begin(), request->model.end());
+      buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
+      samples.push_back(request->samples);
+      seeds.push_back(request->seed);
+    }
+    auto results = nb::cast<std::vector<std::map<std::string, double>>>(model_.attr("evaluate")(
+        to_bytearray<float>(weights), to_bytearray<std::byte>(buffers), std::move(samples), seeds));
+    for (std::size_t i = 0; i < requests.size(); ++i) {
+      Evaluation& result = requests[i]->result;
+      result.loss = results.at(i).extract("test_loss").mapped();
+      result.accuracy = results[i].extract("accuracy").mapped();
+      result.scalars = std::move(results[i]);
+    }
+  }
+
   nb::object model_;
 };
-
-// `labels` is empty, or numbers the classes from 0.
-std::shared_ptr<const Dataset> describe_samples(std::string name, std::size_t samples,
-                                                std::vector<std::int32_t> labels) {
-  Dataset data;
-  data.name = std::move(name);
-  data.samples = samples;
-  data.classes = labels.empty() ? 0 : static_cast<std::uint32_t>(std::ranges::max(labels)) + 1;
-  data.labels = std::move(labels);
-  data.rows.resize(samples);
-  std::iota(data.rows.begin(), data.rows.end(), 0u);
-  return std::make_shared<const Dataset>(std::move(data));
-}
 
 void bind_torch_model(nb::module_& module) {
   using Kind = UntrainedTensor::Kind;
@@ -131,7 +141,7 @@ void bind_torch_model(nb::module_& module) {
           [](nb::object model) -> std::shared_ptr<TorchModel> {
             return std::make_shared<PythonTorchModel>(std::move(model));
           },
-          "model"_a, "Takes the TaskModel that computes.")
+          "model"_a, "Takes the TaskTrainer that computes.")
       .def(
           "add_parameter",
           [](TorchModel& self, const std::string& name, const TensorShape& shape, const nb::bytes& values) {
@@ -151,25 +161,12 @@ void bind_torch_model(nb::module_& module) {
             self.untrained.push_back({name, dtype, shape, kind, {bytes, bytes + values.size()}});
           },
           "name"_a, "dtype"_a, "shape"_a, "kind"_a, "values"_a)
-      .def(
-          "set_data",
-          [](TorchModel& self, std::size_t train_samples, std::vector<std::int32_t> labels,
-             std::size_t test_samples) {
-            self.data = {describe_samples("the task's training set", train_samples, std::move(labels)),
-                         describe_samples("the task's test set", test_samples, {})};
-          },
-          "train_samples"_a, "labels"_a, "test_samples"_a,
-          "``labels`` is empty, or numbers the classes of the training samples from 0.");
+      .def_rw("samples", &TorchModel::samples);
 }
-
-// The config of a run with a PyTorch task.
-struct TaskConfig {
-  RunConfig run;
-};
 
 Result<TaskConfig> load_task_config(const std::string& file,
                                     std::vector<std::pair<std::string, std::string>> arguments,
-                                    std::size_t peers, bool simulated) {
+                                    std::size_t peers, bool simulated, bool checks) {
   arguments.emplace_back("trainer.task", "pytorch");
   const Overrides overrides{.peers = peers, .arguments = std::move(arguments), .simulated = simulated};
   GOSSAMER_TRY_ASSIGN(RunConfig run, file.empty() ? parse_run_config("", "task", overrides)
@@ -177,7 +174,7 @@ Result<TaskConfig> load_task_config(const std::string& file,
   if (!is_pytorch(run.trainer.task))
     return fail(Errc::invalid_argument,
                 "an environment variable replaces the task; unset GOSSAMER_TRAINER_TASK");
-  GOSSAMER_TRY(check_run(run));
+  if (checks) GOSSAMER_TRY(check_run(run));
   if (!simulated) GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
   return TaskConfig{std::move(run)};
 }
@@ -239,15 +236,21 @@ Result<int> run_task_peer(const TaskConfig& config, TorchModel& model, const std
 }  // namespace
 
 void bind_task(nb::module_& module) {
+  nb::class_<TaskConfig> config(module, "TaskConfig", "The config of a run with a PyTorch task.");
+  bind_task_plan(module);
   bind_torch_model(module);
-  nb::class_<TaskConfig>(module, "TaskConfig", "The config of a run with a PyTorch task.")
+  config
       .def_static(
           "load",
           [](const std::string& file, std::vector<std::pair<std::string, std::string>> arguments,
-             std::size_t peers, bool simulated) {
-            return value_or_raise(load_task_config(file, std::move(arguments), peers, simulated));
+             std::size_t peers, bool simulated, bool checks) {
+            return value_or_raise(load_task_config(file, std::move(arguments), peers, simulated, checks));
           },
-          "file"_a, "arguments"_a, "peers"_a, "simulated"_a)
+          "file"_a, "arguments"_a, "peers"_a, "simulated"_a, "checks"_a = true,
+          "Without ``checks``, the settings need not suit a built-in algorithm.")
+      .def_prop_ro("peers", [](const TaskConfig& self) { return self.run.topology.peers; })
+      .def_prop_ro("model_seed", [](const TaskConfig& self) { return self.run.seeds.model; })
+      .def_prop_ro("partition_seed", [](const TaskConfig& self) { return self.run.seeds.partition; })
       .def_prop_ro("unused_warning", [](const TaskConfig& self) { return self.run.unused_warning; })
       .def(
           "prepare_output",

@@ -95,6 +95,7 @@ Dataset subset(const Dataset& all, const std::vector<std::uint32_t>& rows) {
       part.x.insert(part.x.end(), begin, begin + static_cast<std::ptrdiff_t>(all.features));
     }
     if (!all.rows.empty()) part.rows.push_back(all.rows[row]);
+    if (!all.owners.empty()) part.owners.push_back(all.owners[row]);
     if (!all.labels.empty()) part.labels.push_back(all.labels[row]);
     if (!all.targets.empty()) part.targets.push_back(all.targets[row]);
   }
@@ -171,10 +172,13 @@ Result<Split> load_data(const DataOptions& options, std::uint64_t seed) {
 Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed) {
   if (!(test_fraction > 0 && test_fraction < 1))
     return invalid(fmt::format("test_fraction is {}; it must be between 0 and 1", test_fraction));
-  std::vector<std::vector<std::uint32_t>> by_class(std::max<std::size_t>(all.classes, 1));
-  for (std::size_t i = 0; i < all.samples; ++i)
-    by_class[all.classes == 0 ? 0 : static_cast<std::size_t>(all.labels[i])].push_back(
-        static_cast<std::uint32_t>(i));
+  std::vector<std::vector<std::uint32_t>> by_class;
+  for (std::uint32_t i = 0; i < all.samples; ++i) {
+    std::size_t group = all.classes == 0 ? 0 : static_cast<std::size_t>(all.labels[i]);
+    if (!all.owners.empty()) group = all.owners[i];
+    by_class.resize(std::max(by_class.size(), group + 1));
+    by_class[group].push_back(i);
+  }
   std::vector<std::uint32_t> train, test;
   for (std::size_t c = 0; c < by_class.size(); ++c) {
     auto& rows = by_class[c];

@@ -3,7 +3,7 @@
 // A loaded Dataset is immutable and may be shared between threads. Loading depends only on the files and the
 // seed, so all peers get the same sample order and the same train/test split.
 //
-// See docs/reference/tasks-and-data.md for the file formats and options.
+// See docs/reference/configuration.md for the file formats and options.
 #pragma once
 
 #include <cstddef>
@@ -39,6 +39,8 @@ struct Dataset {
 
   // Only if the samples are stored elsewhere, as those of a PyTorch task: the index of each of them there.
   std::vector<std::uint32_t> rows;
+  // Only if the user has divided the samples among the peers: the rank that has each of them.
+  std::vector<std::uint32_t> owners;
 
   bool sparse() const { return !row_begin.empty(); }
 
@@ -59,7 +61,7 @@ std::uint64_t hash_of(const Split& data);
 Result<Split> load_data(const DataOptions& options, std::uint64_t seed);
 
 // Stratified random split: moves `test_fraction` of each class, rounded to the nearest sample, to the test
-// set. Every class with at least two samples appears in both sets.
+// set. Every class with at least two samples appears in both sets. Owners take the place of the classes.
 Result<Split> split(const Dataset& all, double test_fraction, std::uint64_t seed);
 
 }  // namespace gossamer

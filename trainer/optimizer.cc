@@ -196,13 +196,17 @@ Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& option
   return std::make_unique<AdamW>(options, parameter_count, stream);
 }
 
-double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, double epochs) {
+double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, double epochs,
+                        double epochs_per_step) {
   double lr = peak;
+  const bool warms_up = s.warmup_epochs > 0 && epoch < s.warmup_epochs;
+  if (warms_up) lr *= std::min((epoch + epochs_per_step) / s.warmup_epochs, 1.0);
   if (s.kind == "step") {
     lr *= std::pow(s.factor,
                    std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
-  } else if (s.kind == "cosine") {
-    const double done = epochs > 0 ? std::clamp(epoch / epochs, 0.0, 1.0) : 1.0;
+  } else if (s.kind == "cosine" && !warms_up) {
+    const double length = epochs - s.warmup_epochs;
+    const double done = length > 0 ? std::clamp((epoch - s.warmup_epochs) / length, 0.0, 1.0) : 1.0;
     lr *= 0.5 * (1 + std::cos(std::numbers::pi * done));
   }
   return lr;

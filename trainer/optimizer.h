@@ -52,6 +52,8 @@ Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& option
                                                   std::size_t parameter_count, Stream* stream = nullptr);
 
 // Returns the learning rate at the fractional `epoch` (step / steps_per_epoch) of a run with `epochs` epochs.
-double learning_rate_at(const ScheduleOptions& schedule, double peak, double epoch, double epochs);
+// A warm-up counts the current step, which lasts `epochs_per_step`, so that the first rate is not 0.
+double learning_rate_at(const ScheduleOptions& schedule, double peak, double epoch, double epochs,
+                        double epochs_per_step = 0);
 
 }  // namespace gossamer

@@ -72,9 +72,15 @@ class Task {
   virtual void request_gradient(std::span<const float> /*model*/, std::uint64_t /*step*/,
                                 std::span<float> /*gradient*/) {}
 
-  // Evaluates the model on at most `max_samples` test samples, or on all if it is 0.
+  // Evaluates the model on this peer's test samples. `max_samples` of them suffice, unless it is 0.
   virtual Evaluation evaluate(Stream& stream, std::span<const float> model,
                               std::uint64_t max_samples = 0) = 0;
+  // Optional. Announces the arguments of the next evaluate(), as request_gradient() does.
+  virtual void request_evaluation(std::span<const float> /*model*/, std::uint64_t /*max_samples*/) {}
+  // Evaluates the result of a run on the test samples of all peers.
+  virtual Evaluation evaluate_combined(Stream& stream, std::span<const float> model) {
+    return evaluate(stream, model, 0);
+  }
 
   // Why a loss or an evaluation was NaN, if the task could not compute it.
   virtual Result<> status() const { return {}; }

@@ -12,23 +12,10 @@
 namespace gossamer {
 namespace {
 
-Result<Split> data_of_run(const RunConfig& run, const TaskFactory::Inputs& inputs) {
-  const DataOptions& options = run.trainer.data;
-  if (!is_pytorch(run.trainer.task)) {
-    if (inputs.data.train) return inputs.data;
-    return load_data(options, run.seeds.split);
-  }
-  if (!inputs.torch) return missing_torch_model();
-  const Split& given = inputs.torch->model().data;
-  if (options.validation_fraction > 0)
-    return split(*given.train, options.validation_fraction, run.seeds.split);
-  return given;
-}
-
 // Counts only what every algorithm needs, so that it never refuses a run that would fit.
 Result<> check_task_memory(const RunConfig& run, const Split& data, std::size_t peers) {
   const TaskOptions& task = run.trainer.task;
-  if (!run.check_memory || is_pytorch(task) || run.trainer.device != "cpu") return {};
+  if (!run.check_memory || run.trainer.device != "cpu") return {};
   double parameters = 0;
   double per_peer = 2 * sizeof(float);  // bytes per parameter: the model and its gradient
   double shared = 0;
@@ -64,18 +51,28 @@ Result<TaskFactory> TaskFactory::create(const RunConfig& run, std::size_t peers,
                         make_quadratic(factory.options_, factory.batch_size_, 0, peers, factory.seed_));
     return factory;
   }
-  GOSSAMER_TRY_ASSIGN(factory.data_, data_of_run(run, inputs));
+  if (is_pytorch(factory.options_)) {
+    if (!inputs.torch) return missing_torch_model();
+    GOSSAMER_TRY_ASSIGN(TorchData data, TorchData::create(run, inputs.torch->model().samples, peers));
+    factory.data_ = data.sets();
+    factory.torch_data_ = std::make_shared<const TorchData>(std::move(data));
+    factory.torch_ = std::move(inputs.torch);
+    return factory;
+  }
+  factory.data_ = inputs.data;
+  if (!factory.data_.train) {
+    GOSSAMER_TRY_ASSIGN(factory.data_, load_data(run.trainer.data, run.seeds.split));
+  }
   GOSSAMER_TRY(check_task_memory(run, factory.data_, inputs.peers_in_process));
   GOSSAMER_TRY_ASSIGN(factory.shards_,
                       partition(*factory.data_.train, run.trainer.partition, peers, run.seeds.partition));
-  factory.torch_ = std::move(inputs.torch);
   return factory;
 }
 
 Result<std::unique_ptr<Task>> TaskFactory::make(PeerId peer, DeviceStream* device) const {
   GOSSAMER_CHECK(!device || !(quadratic_ || torch_), "trainer.device does not apply to this task");
   if (quadratic_) return quadratic_->for_peer(peer);
-  if (is_pytorch(options_)) return make_torch_task(torch_, data_, shards_.at(peer), batch_size_, peer, seed_);
+  if (torch_) return make_torch_task(torch_, torch_data_, peer);
   return make_task(options_, data_, shards_.at(peer), batch_size_, peer, shards_.size(), seed_, device);
 }
 

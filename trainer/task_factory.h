@@ -22,8 +22,8 @@ class TaskFactory {
     std::size_t peers_in_process = 1;
   };
 
-  // Errors: those of load_data() and partition(); invalid_argument if a PyTorch task has no model;
-  // unsupported if the peers of this process cannot fit into its memory.
+  // Errors: those of load_data(), partition() and TorchData::create(); invalid_argument if a PyTorch task has
+  // no model; unsupported if the peers of this process cannot fit into its memory.
   static Result<TaskFactory> create(const RunConfig& run, std::size_t peers, Inputs inputs);
 
   // See make_task() for `device` and the errors. The task may outlive this object.
@@ -41,6 +41,7 @@ class TaskFactory {
   Split data_;
   std::vector<std::vector<std::uint32_t>> shards_;  // by rank
   std::shared_ptr<TorchPeers> torch_;
+  std::shared_ptr<const TorchData> torch_data_;
   std::shared_ptr<const QuadraticTask> quadratic_;  // that of peer 0
 };
 

@@ -3,10 +3,10 @@
 #include <algorithm>
 #include <limits>
 #include <map>
+#include <optional>
 #include <utility>
 
 #include "base/check.h"
-#include "base/random.h"
 #include "trainer/batches.h"
 
 namespace gossamer {
@@ -16,12 +16,8 @@ constexpr double kNoResult = std::numeric_limits<double>::quiet_NaN();
 
 class TorchTask final : public Task {
  public:
-  TorchTask(std::shared_ptr<TorchPeers> peers, Split data, Batches batches, PeerId peer, std::uint64_t seed)
-      : peers_(std::move(peers)),
-        data_(std::move(data)),
-        batches_(std::move(batches)),
-        peer_(peer),
-        seed_(mix_seed(seed, peer)) {
+  TorchTask(std::shared_ptr<TorchPeers> peers, std::shared_ptr<const TorchData> data, PeerId peer)
+      : peers_(std::move(peers)), data_(std::move(data)), batches_(data_->batches(peer)), peer_(peer) {
     for (const TorchModel::UntrainedValues& tensor : peers_->model().untrained) {
       if (tensor.kind == UntrainedTensor::Kind::frozen) continue;
       if (tensor.dtype == "F32") {
@@ -31,7 +27,10 @@ class TorchTask final : public Task {
       buffers_.insert(buffers_.end(), tensor.bytes.begin(), tensor.bytes.end());
     }
   }
-  ~TorchTask() override { peers_->withdraw(request_); }
+  ~TorchTask() override {
+    peers_->withdraw(request_);
+    if (evaluation_) peers_->withdraw(*evaluation_);
+  }
 
   std::string_view name() const override { return "pytorch"; }
   const Layout& layout() const override { return peers_->model().layout; }
@@ -50,9 +49,9 @@ class TorchTask final : public Task {
     GOSSAMER_CHECK(!is_requested_, "the previous gradient has not been fetched");
     request_.model = model;
     request_.buffers = buffers_;
-    request_.rows.clear();
-    for (const std::uint32_t sample : batches_.at(step)) request_.rows.push_back(data_.train->rows[sample]);
-    request_.seed = mix_seed(seed_, step);
+    const std::span<const std::uint32_t> rows = batches_.at(step);
+    request_.rows.assign(rows.begin(), rows.end());
+    request_.seed = data_->batch_seed(peer_, step);
     request_.gradient = gradient;
     request_.loss = kNoResult;
     peers_->post(request_);
@@ -69,21 +68,18 @@ class TorchTask final : public Task {
     return request_.loss;
   }
 
+  void request_evaluation(std::span<const float> model, std::uint64_t max_samples) override {
+    post_evaluation(model, data_->test_rows(peer_, max_samples));
+  }
+
   Evaluation evaluate(Stream&, std::span<const float> model, std::uint64_t max_samples) override {
-    const Dataset& test = *data_.test;
-    const std::size_t count = evaluation_size(test.samples, max_samples);
-    EvaluationRequest request{.model = model,
-                              .buffers = buffers_,
-                              .uses_training_set = data_.test != peers_->model().data.test,
-                              .rows = {},
-                              .seed = seed_};
-    if (request.uses_training_set || count < test.samples) {
-      for (std::size_t i = 0; i < count; ++i)
-        request.rows.push_back(test.rows[evaluation_sample(i, count, test.samples, peer_)]);
-    }
-    Evaluation result = peers_->evaluate(request);
-    result.samples = count;
-    return result;
+    if (!evaluation_) request_evaluation(model, max_samples);
+    return fetch_evaluation();
+  }
+
+  Evaluation evaluate_combined(Stream&, std::span<const float> model) override {
+    post_evaluation(model, data_->all_test_rows());
+    return fetch_evaluation();
   }
 
   std::vector<UntrainedTensor> untrained_tensors() override {
@@ -105,15 +101,27 @@ class TorchTask final : public Task {
   }
 
  private:
+  void post_evaluation(std::span<const float> model, TestRows samples) {
+    if (evaluation_) peers_->withdraw(*evaluation_);  // another peer's failure has left it behind
+    const Evaluation unknown{kNoResult, kNoResult, samples.count};
+    evaluation_ = EvaluationRequest{model, buffers_, std::move(samples), data_->test_seed(peer_), unknown};
+    peers_->post(*evaluation_);
+  }
+
+  Evaluation fetch_evaluation() {
+    peers_->complete_evaluations();
+    return std::exchange(evaluation_, std::nullopt)->result;
+  }
+
   std::shared_ptr<TorchPeers> peers_;
-  Split data_;
+  std::shared_ptr<const TorchData> data_;
   Batches batches_;
   PeerId peer_;
-  std::uint64_t seed_;
   std::vector<std::byte> buffers_;
   std::size_t float_count_ = 0;  // at the start of `buffers_`
   GradientRequest request_;
   bool is_requested_ = false;
+  std::optional<EvaluationRequest> evaluation_;  // until it is fetched
 };
 
 }  // namespace
@@ -134,20 +142,16 @@ void TorchPeers::complete_all() {
   for (const auto& group : by_batch_size) call([&] { return model_.compute_gradients(group.second); });
 }
 
-Evaluation TorchPeers::evaluate(const EvaluationRequest& request) {
-  Evaluation result{kNoResult, kNoResult};
-  call([&]() -> Result<> {
-    GOSSAMER_TRY_ASSIGN(result, model_.evaluate(request));
-    return {};
-  });
-  return result;
+void TorchPeers::complete_evaluations() {
+  std::map<std::uint64_t, std::vector<EvaluationRequest*>> by_count;
+  for (EvaluationRequest* pending : std::exchange(pending_evaluations_, {}))
+    by_count[pending->samples.count].push_back(pending);
+  for (const auto& group : by_count) call([&] { return model_.evaluate(group.second); });
 }
 
-std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers, Split data,
-                                      std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
-                                      std::uint64_t seed) {
-  Batches batches(std::move(shard), batch_size, peer, seed);
-  return std::make_unique<TorchTask>(std::move(peers), std::move(data), std::move(batches), peer, seed);
+std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers,
+                                      std::shared_ptr<const TorchData> data, PeerId peer) {
+  return std::make_unique<TorchTask>(std::move(peers), std::move(data), peer);
 }
 
 }  // namespace gossamer

@@ -2,7 +2,7 @@
 //
 // The weights, the optimizer and the exchange are those of the built-in trainer, in host memory. PyTorch only
 // computes gradients and evaluations, on the model's device. One call of it serves all peers of this process
-// that have announced a gradient with Task::request_gradient().
+// that have announced their arguments with Task::request_gradient() or Task::request_evaluation().
 //
 // Not thread-safe.
 #pragma once
@@ -17,8 +17,8 @@
 
 #include "base/ids.h"
 #include "base/result.h"
-#include "trainer/data.h"
 #include "trainer/task.h"
+#include "trainer/torch_data.h"
 
 namespace gossamer {
 
@@ -35,9 +35,9 @@ struct GradientRequest {
 struct EvaluationRequest {
   std::span<const float> model;
   std::span<const std::byte> buffers;
-  bool uses_training_set = false;   // `rows` were held out from the user's training set
-  std::vector<std::uint32_t> rows;  // empty for the whole test set
+  TestRows samples;
   std::uint64_t seed = 0;
+  Evaluation result;
 };
 
 // What the trainer knows of the user's task, and the calls into PyTorch. python/bind_task.cc implements them.
@@ -53,16 +53,16 @@ class TorchModel {
 
   virtual ~TorchModel() = default;
 
-  // Sets the results of all `requests`, whose batches have the same size.
+  // Both set the results of all `requests`, which have the same number of samples.
   virtual Result<> compute_gradients(std::span<GradientRequest* const> requests) = 0;
-  virtual Result<Evaluation> evaluate(const EvaluationRequest& request) = 0;
+  virtual Result<> evaluate(std::span<EvaluationRequest* const> requests) = 0;
 
   Layout layout;               // the trainable parameters
   std::vector<float> weights;  // their initial values
   // The `buffers` of a request are the bytes of these tensors in this order, without the frozen parameters.
   // Those of type F32 must precede the others.
   std::vector<UntrainedValues> untrained;
-  Split data;  // has no features, only Dataset::rows and any class labels
+  TorchSamples samples;
 };
 
 // The state that the tasks of all peers in one process share.
@@ -85,7 +85,11 @@ class TorchPeers {
   void complete_all();
   // The same if `request` is still pending. Otherwise it only reads, and so is thread-safe.
   void complete(const GradientRequest& request);
-  Evaluation evaluate(const EvaluationRequest& request);
+
+  // The same for evaluations.
+  void post(EvaluationRequest& request) { pending_evaluations_.push_back(&request); }
+  void withdraw(const EvaluationRequest& request) { std::erase(pending_evaluations_, &request); }
+  void complete_evaluations();
 
  private:
   void call(const std::function<Result<>()>& work);
@@ -93,13 +97,12 @@ class TorchPeers {
   TorchModel& model_;
   Caller caller_;
   std::vector<GradientRequest*> pending_;
+  std::vector<EvaluationRequest*> pending_evaluations_;
   Result<> status_;
 };
 
-// Creates the task of one peer. `data` is the model's, or a split of its training set. The other arguments
-// are as for make_task(). The task does not support a StepObserver.
-std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers, Split data,
-                                      std::vector<std::uint32_t> shard, std::size_t batch_size, PeerId peer,
-                                      std::uint64_t seed);
+// Creates the task of one peer. It does not support a StepObserver.
+std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers,
+                                      std::shared_ptr<const TorchData> data, PeerId peer);
 
 }  // namespace gossamer

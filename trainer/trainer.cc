@@ -96,7 +96,7 @@ void Trainer::finish_step() {
 double Trainer::learning_rate() const {
   const double epoch =
       (static_cast<double>(step_) + static_cast<double>(schedule_offset_)) / steps_per_epoch_;
-  return learning_rate_at(schedule_, options_.learning_rate, epoch, epochs_);
+  return learning_rate_at(schedule_, options_.learning_rate, epoch, epochs_, 1 / steps_per_epoch_);
 }
 
 void Trainer::save(const StateWriter& writer, bool with_moments) const {

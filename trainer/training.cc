@@ -386,17 +386,13 @@ bool TrainingPeer::evaluation_due() const {
                            reporter.epoch(reporter.records().last_row()));
 }
 
-Result<Evaluation> TrainingPeer::evaluate(std::span<const float> model, std::uint64_t max_samples) {
-  const Evaluation evaluation = task().evaluate(stream_, model, max_samples);
-  GOSSAMER_TRY(task().status());
-  return evaluation;
-}
-
 Result<> TrainingPeer::log_evaluation() {
   const std::uint64_t samples = live_samples(worker_->session().group().size());
-  GOSSAMER_TRY_ASSIGN(const Evaluation evaluation, evaluate(trainer_->model(), samples));
+  const Evaluation evaluation = task().evaluate(stream_, trainer_->model(), samples);
+  GOSSAMER_TRY(task().status());
   worker_->log("test_loss", evaluation.loss);
   worker_->log("accuracy", evaluation.accuracy);
+  for (const auto& [name, value] : evaluation.scalars) worker_->log(name, value);
   return {};
 }
 
@@ -449,8 +445,11 @@ Result<> TrainingPeer::finish() {
     return run_.report.evaluate_every_epochs > 0 ? log_evaluation() : Result<>();
   };
   options.evaluate = [&](ModelKind kind) -> Result<Evaluation> {
-    GOSSAMER_TRY_ASSIGN(const Evaluation evaluation, evaluate(model_of(kind), 0));
-    if (kind == ModelKind::local) final_evaluation_ = evaluation;
+    const bool is_local = kind == ModelKind::local;
+    const Evaluation evaluation = is_local ? task().evaluate(stream_, model_of(kind))
+                                           : task().evaluate_combined(stream_, model_of(kind));
+    GOSSAMER_TRY(task().status());
+    if (is_local) final_evaluation_ = evaluation;
     return evaluation;
   };
   options.combine_buffers = [this](std::optional<PeerId>) { return combine_buffers(); };

@@ -95,7 +95,6 @@ class TrainingPeer final : private TrainingState {
   const std::optional<Evaluation>& final_evaluation() const { return final_evaluation_; }
 
  private:
-  Result<Evaluation> evaluate(std::span<const float> model, std::uint64_t max_samples);
   // TrainingState
   Vector model() override { return vector(trainer_->model()); }
   void step_restored(std::uint64_t step) override { trainer_->set_step(step); }

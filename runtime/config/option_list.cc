@@ -199,27 +199,30 @@ void add_run(RunConfig& run, Options& options) {
   options.add(
       kCheckpoint, "exact_steps",
       planned_or(count(run.synchronization.exact_steps, {.min = 0, .max = kStepsMax}), run.open.exact_steps),
-      "number of initial steps that [average gradients](../concepts/algorithms.md#the-exact-start), as DDP "
+      "number of initial steps that [average "
+      "gradients](../concepts/how-the-default-works.md#the-all-reduce-warm-up), as DDP "
       "does. With `algorithm: auto` or `preset: tuned`, there are 25, or as few as possible on a "
-      "[slow link](../concepts/slow-links.md). An algorithm as published has none",
+      "[slow link](../concepts/how-the-default-works.md#slow-links). An algorithm as published has none",
       {{{"algorithm"}, "if the algorithm mixes models", [&run] {
           const Algorithm* algorithm = find_algorithm(run.algorithm);
           return !algorithm || algorithm->exchanges == Exchanges::model;
         }}});
-  options.add(kJob, "exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
-              "the type in which the exact start sends gradients; those in bf16 always travel as they are",
-              {{{"exact_steps", "algorithm", "preset"},
-                "with an exact start",
-                [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
-              "`fp32`, or `bf16` if the [plan](../concepts/slow-links.md) finds the link slow");
-  options.add(kJob, "lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
-              "[learning-rate multiplier](../reference/optimizers.md#the-learning-rate-multiplier) that "
-              "compensates for "
-              "the small per-peer batch; `auto` measures it for each tensor",
-              {{{"trainer.optimizer.name"},
-                "with an adaptive optimizer",
-                [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},
-              "`auto` with `algorithm: auto` or `preset: tuned`, otherwise 1");
+  options.add(
+      kJob, "exact_dtype", choice(run.exact_dtype, {"fp32", "bf16"}),
+      "the type in which the exact start sends gradients; those in bf16 always travel as they are",
+      {{{"exact_steps", "algorithm", "preset"},
+        "with an exact start",
+        [&run] { return run.synchronization.exact_steps > 0 || run.topology.peers == 1; }}},
+      "`fp32`, or `bf16` if the [plan](../concepts/how-the-default-works.md#slow-links) finds the link slow");
+  options.add(
+      kJob, "lr_scale", number_or_auto(run.trainer.optimizer.lr_scale, kPositive),
+      "[learning-rate multiplier](../concepts/how-the-default-works.md#the-learning-rate-multiplier) that "
+      "compensates for "
+      "the small per-peer batch; `auto` measures it for each tensor",
+      {{{"trainer.optimizer.name"},
+        "with an adaptive optimizer",
+        [&run] { return run.external_loop || run.trainer.optimizer.name == "adamw"; }}},
+      "`auto` with `algorithm: auto` or `preset: tuned`, otherwise 1");
   options.add(
       kJob, "balance", balance_value(run),
       "[divide the micro-batches](../guides/unequal-machines.md) of each step by the peers' measured speeds "
@@ -237,29 +240,29 @@ void add_run(RunConfig& run, Options& options) {
               "backward pass, and is "
               "the default of a script's plain `all-reduce`; `none` makes each step wait for its exchange",
               {}, "`delayed` with `algorithm: auto` or tuned `d-psgd`, otherwise `none`");
-  options.add(
-      kCheckpoint, "bucket_mib",
-      number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
-      "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
-      "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
-      "overhead; `auto` [tunes the size](../concepts/algorithms.md#tensor-fusion) in the first rounds",
-      {when("overlap", "layerwise")});
+  options.add(kCheckpoint, "bucket_mib",
+              number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
+              "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
+              "buffers have the size of the largest. Small buckets are sent earlier, large ones have less "
+              "overhead; `auto` [tunes the size](../concepts/algorithms.md#overlap-with-the-backward-pass) "
+              "in the first rounds",
+              {when("overlap", "layerwise")});
   options.add(
       kCheckpoint, "buffer_mib",
       number_or_auto(run.buffer_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
       "size in MiB of the receive buffers that all neighbours share; `auto` is a quarter of the fp32 model, "
       "between 16 and 256, and up to four times that on links with high latency "
-      "([details](../concepts/memory.md))");
+      "([details](../guides/large-models.md#memory))");
   options.add(kJob, "check_memory", flag(run.check_memory),
-              "fail at start-up if the exchange [would not fit](../concepts/memory.md#start-up-check) into "
+              "fail at start-up if the exchange [would not fit](../guides/large-models.md#memory) into "
               "host memory");
   options.add(kCheckpoint, "priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
-              "pass](../concepts/algorithms.md#priority-scheduling) as soon as they are exchanged",
+              "pass](../concepts/algorithms.md#overlap-with-the-backward-pass) as soon as they are exchanged",
               {when("overlap", "layerwise")});
   options.add(
       kJob, "max_weight_growth", count(run.max_weight_growth, {.min = 0, .max = 1'000'000'000}),
-      "an update is [rejected](../concepts/fault-tolerance.md#bad-updates) if it makes a weight this many "
+      "an update is [rejected](../guides/unreliable-machines.md#bad-updates) if it makes a weight this many "
       "times larger "
       "than the "
       "scale of its tensor. The limits for buffers and optimizer state follow from it; 0 rejects only "
@@ -278,7 +281,7 @@ void add_run(RunConfig& run, Options& options) {
                return !has_test_set || trainer.data.validation_fraction > 0;
              }}});
   add_seed("seeds.partition", seeds.partition, "assignment of samples to peers", {with_dataset()});
-  add_seed("seeds.model", seeds.model, "model initialization", {when("trainer.task", "mlp")});
+  add_seed("seeds.model", seeds.model, "model initialization", {when("trainer.task", "mlp, pytorch")});
   add_seed("seeds.batches", seeds.batches, "sample order, or the quadratic problem and its noise",
            {built_in_trainer(run)});
   add_seed("seeds.exchange", seeds.exchange, "stochastic rounding and partner selection");
@@ -383,19 +386,20 @@ void add_exchange(RunConfig& run, Options& options) {
               "optimizer steps per gossip round; larger values reduce traffic, and let the models drift "
               "further apart",
               {}, "1, or 12 for `diloco`");
-  options.add(kCheckpoint, "synchronization.fragments",
-              or_fragment_history(
-                  planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments), run),
-              "split the model into this many [parts](../concepts/update-rule.md#fragments), which take "
-              "turns. The default or a "
-              "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
-              "`fragments` steps. `auto` exchanges the whole model unless the link is slow. A list "
-              "[replays](../concepts/slow-links.md#reproducibility) the choices of an earlier run",
-              {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
-               {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
-                  return run.tuned || run.algorithm == kDefaultAlgorithm ||
-                         find_algorithm(run.algorithm)->own_outer_optimizer;
-                }}});
+  options.add(
+      kCheckpoint, "synchronization.fragments",
+      or_fragment_history(planned_or(count(synchronization.fragments, kUpToMillion), run.open.fragments),
+                          run),
+      "split the model into this many [parts](../concepts/how-the-default-works.md#fragments), which take "
+      "turns. The default or a "
+      "tuned preset exchanges one of 2, 4, 8 or 16 per step, and DiLoCo one every `local_steps` / "
+      "`fragments` steps. `auto` exchanges the whole model unless the link is slow. A list "
+      "[replays](../concepts/how-the-default-works.md#reproducibility) the choices of an earlier run",
+      {when_algorithm([](const Algorithm& each) { return each.own_outer_optimizer || each.tuned; }),
+       {{"preset"}, "with DiLoCo, one-bit gossip or `preset: tuned`", [&run] {
+          return run.tuned || run.algorithm == kDefaultAlgorithm ||
+                 find_algorithm(run.algorithm)->own_outer_optimizer;
+        }}});
   options.add(kCheckpoint, "synchronization.mixing_steps", count(synchronization.mixing_steps, kUpToMillion),
               "number of consecutive steps with an exchange after `local_steps` - 1 steps without one (I2 "
               "and I1 in PD-SGD and LD-SGD)");
@@ -409,7 +413,7 @@ void add_exchange(RunConfig& run, Options& options) {
               "it ([details](../concepts/algorithms.md#local-steps-and-exact-averages))");
 
   options.add(kCheckpoint, "compression.codec", choice(codec.codec),
-              "how the exchanged values are [compressed](../concepts/compression.md)", {},
+              "how the exchanged values are [compressed](../concepts/algorithms.md#compression)", {},
               "`sign` with `algorithm: auto`, otherwise from the preset");
   options.add(kCheckpoint, "compression.scope", choice(codec.scope),
               "whether each tensor is compressed separately, or the whole model as one vector",
@@ -454,7 +458,7 @@ void add_exchange(RunConfig& run, Options& options) {
   options.add(kJob, "mixing.optimizer_state_every",
               count(mixing.optimizer_state_every, {.min = 0, .max = 1'000'000}),
               "average the optimizer's moments over all peers every N steps; 0 keeps them local "
-              "([details](../reference/optimizers.md#optimizer-state))",
+              "([details](../concepts/how-the-default-works.md#peers-with-different-data))",
               {has_moments(run)});
   add_algorithm_options(run, options);
   options.add(kCheckpoint, "mixing.blocking_hops", count(mixing.blocking_hops, {.min = 0, .max = 7}),
@@ -463,7 +467,8 @@ void add_exchange(RunConfig& run, Options& options) {
               {when_algorithm([](const Algorithm& each) { return each.find_option("hops") != nullptr; }),
                when("overlap", "delayed")});
   options.add(kJob, "mixing.lookahead", flag(mixing.lookahead),
-              "send the model that the optimizer's momentum [predicts](../concepts/algorithms.md#lookahead) "
+              "send the model that the optimizer's momentum "
+              "[predicts](../concepts/how-the-default-works.md#lookahead) "
               "for the next step",
               {when_algorithm([](const Algorithm& each) { return each.looks_ahead; }),
                when("overlap", "delayed"),
@@ -546,7 +551,7 @@ void add_trainer(RunConfig& run, Options& options) {
               built_in);
   options.add(kProcess, "trainer.device", choice(trainer.device, {"cpu", "cuda"}),
               "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
-              "data](../reference/tasks-and-data.md))",
+              "data](../reference/configuration.md#the-built-in-trainer))",
               {with_data_files(), in_real_runs(run)});
   options.add(kJob, "trainer.start_from", directory(trainer.start_from),
               "checkpoint directory of another run; a run that has no checkpoint of its own begins at step 0 "
@@ -628,6 +633,8 @@ void add_trainer(RunConfig& run, Options& options) {
               "epochs at which the learning rate is multiplied by `factor`", step, "required");
   options.add(kJob, "trainer.schedule.factor", number(schedule.factor, kPositiveFraction),
               "learning-rate multiplier at each milestone", step);
+  options.add(kJob, "trainer.schedule.warmup_epochs", number(schedule.warmup_epochs, kNonNegative),
+              "epochs during which the learning rate rises linearly; a cosine begins afterwards", built_in);
 
   options.add(
       kJob, "trainer.straggler.peer",
@@ -647,7 +654,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add(
       kJob, "transport.backend", backend_value(transport.backend),
       "`auto` selects `ucx` or `libfabric` if all hosts have RDMA, and otherwise the built-in, encrypted "
-      "`tcp` (see [transports](../reference/transports.md))",
+      "`tcp` (see [transports](../reference/clusters.md#transports))",
       {real});
   options.add(kProcess, "transport.interface", text(transport.interface, "interface, subnet or address"),
               "network for model traffic, e.g. `eth0`, `10.1.0.0/16`, or a device name such as `mlx5_0:1`",
@@ -661,11 +668,11 @@ void add_process(RunConfig& run, Options& options) {
       {when("transport.backend", "libfabric, auto")}, "chosen by libfabric");
   options.add(kProcess, "transport.gpu_memory", choice(transport.gpu_memory, {"auto", "direct", "staged"}),
               "`direct` transfers payloads straight from GPU memory; `staged` copies them through host "
-              "memory; `auto` uses `direct` if supported (see [GPUs](../reference/gpu.md))",
+              "memory; `auto` uses `direct` if supported (see [GPUs](../reference/clusters.md#gpus))",
               {real, on_gpu(run)});
 
   options.add(kProcess, "control.interface", text(run.control_interface, "interface, subnet or address"),
-              "network for the [control plane](../development/control-plane.md)", {real},
+              "network for the [control plane](../../runtime/control/PROTOCOL.md)", {real},
               "the rendezvous network");
   options.add(
       kProcess, "control.port", count(run.control_port, {.min = 0, .max = 65535}),
@@ -684,11 +691,12 @@ void add_process(RunConfig& run, Options& options) {
               "all launched peers and never pauses",
               {elastic});
   // The peers compare its effect on topology.peers.
-  options.add(kProcess, "membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
-              "the run can grow to this many peers ([details](../concepts/fault-tolerance.md#membership)); 0 "
-              "means the "
-              "number of launched peers",
-              {elastic}, "0, or twice `--peers` with an invitation");
+  options.add(
+      kProcess, "membership.max_peers", count(membership.max_peers, {.min = 0, .max = 100'000}),
+      "the run can grow to this many peers ([details](../guides/unreliable-machines.md#add-peers)); 0 "
+      "means the "
+      "number of launched peers",
+      {elastic}, "0, or twice `--peers` with an invitation");
   // The next two concern one start, and must not keep out a peer that returns with its earlier command.
   options.add(kProcess, "membership.last_call", duration(membership.last_call, {.min = 0, .max = 86'400}),
               "how long to wait for the remaining peers once `min_peers` have joined",
@@ -698,7 +706,7 @@ void add_process(RunConfig& run, Options& options) {
   options.add(kProcess, "membership.force_restart", flag(membership.force_restart),
               "start even if the newest checkpoint is damaged, or if missing former members could still "
               "be training or have newer state "
-              "([details](../concepts/fault-tolerance.md#restarts-with-missing-members))");
+              "([details](../guides/unreliable-machines.md#restarts-with-missing-members))");
   options.add(kJob, "membership.restarts", count(membership.restarts, {.min = 0, .max = 1'000'000}),
               "maximum number of times that `gossamer run` restarts each peer", {real, elastic});
   options.add(kJob, "membership.restart_after", duration(membership.restart_after, {.min = 0, .max = 86'400}),
@@ -720,7 +728,7 @@ void add_process(RunConfig& run, Options& options) {
               "after this long, log which peer the others are waiting for");
   options.add(kJob, "timeouts.hang", duration(timeouts.hang, kTimeoutRange),
               "a peer whose training thread makes no progress for this long, while other peers are waiting "
-              "or training, reports its stack and exits ([details](../concepts/fault-tolerance.md#hangs)). "
+              "or training, reports its stack and exits ([details](../guides/unreliable-machines.md#hangs)). "
               "Also limits how "
               "long all peers may wait for each other");
   options.add(kJob, "timeouts.rejoin", duration(timeouts.rejoin, kTimeoutRange),
@@ -734,7 +742,8 @@ void add_process(RunConfig& run, Options& options) {
   const Condition saves{
       {}, "in real runs and simulated scripts", [&run] { return !run.simulated || run.external_loop; }, true};
   options.add(kJob, "checkpoint.every", checkpoint_interval(run.checkpoint),
-              "checkpoint interval; `auto` is 10 min, except in a plain training loop. Unless it is `never`, "
+              "checkpoint interval; `auto` is 10 min, or longer if saving would take over 2 % of the time, "
+              "except in a plain training loop. Unless it is `never`, "
               "a stop request also saves one (see "
               "[checkpoints](../reference/checkpoints.md))",
               {saves});

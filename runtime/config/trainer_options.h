@@ -1,4 +1,4 @@
-// The settings of the built-in trainer (trainer/). docs/reference/tasks-and-data.md describes each of them.
+// The settings of the built-in trainer (trainer/). docs/reference/configuration.md describes each of them.
 #pragma once
 
 #include <cstddef>
@@ -95,6 +95,7 @@ struct ScheduleOptions {
   std::string kind = "constant";   // constant | step | cosine
   std::vector<double> milestones;  // step: epochs at which the learning rate is multiplied by `factor`
   double factor = 0.1;
+  double warmup_epochs = 0;  // the learning rate rises linearly during them; a cosine begins afterwards
 };
 
 Result<> validate(const ScheduleOptions& schedule);

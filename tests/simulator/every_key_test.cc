@@ -110,6 +110,7 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.schedule.kind", {"cosine", "constant"}},
     {"trainer.schedule.milestones", {"[0.1]"}},
     {"trainer.schedule.factor", {"0.5"}},
+    {"trainer.schedule.warmup_epochs", {"0.5"}},
     {"trainer.straggler.peer", {"2"}},
     {"trainer.straggler.factor", {"3"}},
 };

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
 from .._runtime.peer import AVERAGED_PREFIX
@@ -22,6 +22,7 @@ from .columns import (
     unique_name,
     unique_names,
 )
+from .spread import spreads_of
 
 if TYPE_CHECKING:
     import pandas
@@ -130,15 +131,26 @@ def _final_results(
     run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
 ) -> dict[str, Any]:
     counted = peers[~peers[EXCLUDED]]
-    others = counted.drop(
-        columns=[*PEER_COLUMNS, *JOB_COLUMNS, "peer", "finished", EXCLUDED, *EVALUATION_COSTS]
-    )
-    final = others.mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
+    final = _other_results(counted).mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
     for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
         final[name] = run[name]
     final |= counted[list(LOCAL)].mean().rename(LOCAL).to_dict()
     final["step"] = _final_step(run, peers, records)
+    for name, values in _local_results(counted).items():
+        spreads = spreads_of(name, values.to_frame().T, final)
+        final |= {column: each.item() for column, each in spreads.items()}
     return final
+
+
+def _other_results(peers: pandas.DataFrame) -> pandas.DataFrame:
+    """Returns the final values of the user's own metrics."""
+    return peers.drop(columns=[*PEER_COLUMNS, *JOB_COLUMNS, "peer", "finished", EXCLUDED, *EVALUATION_COSTS])
+
+
+def _local_results(peers: pandas.DataFrame) -> pandas.DataFrame:
+    """Returns all final results of the peers' own models, with their names in the curves."""
+    own = [name for name in _other_results(peers) if not name.startswith(AVERAGED_PREFIX)]
+    return peers[[*LOCAL, *own]].rename(columns=LOCAL)
 
 
 def _final_step(run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None) -> float:
@@ -164,13 +176,14 @@ def _mean_records(
         metrics[name] = metrics[name].mask(is_excluded)
     metrics[EXCLUDED] = is_excluded.astype(float)
     finished = peers.query("finished").set_index("peer")
+    local = list(_local_results(peers))
     if _is_asynchronous(run["config"]):
-        return _mean_by_time(metrics, set(finished.index))
-    return _mean_by_step(metrics, finished, run["steps"])
+        return _mean_by_time(metrics, set(finished.index), local)
+    return _mean_by_step(metrics, finished, run["steps"], local)
 
 
-def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
-    """Averages records whose index is a position and a peer.
+def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collection[str]) -> pandas.DataFrame:
+    """Averages records whose index is a position and a peer. The columns ``local`` also get their spread.
 
     Peers may log at different positions, and a mean of only some would jump with their choice. A measurement
     of a local model therefore counts until its peer has the next one, is excluded, or has left without
@@ -181,10 +194,13 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.Data
     has_left.loc[:, has_left.columns.isin(finished)] = False
     has_left |= records[EXCLUDED].unstack().ffill() > 0
     common = {*PROGRESS, *COUNTERS, *_AVERAGED.values(), "consensus_distance"}
-    for name in rows:
+    for name in list(rows):
         if name not in common and not name.startswith(AVERAGED_PREFIX):
             latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
-            rows[name] = latest.mean(axis=1).where(rows[name].notna())
+            latest = latest.where(rows[name].notna(), axis=0)
+            rows[name] = latest.mean(axis=1)
+            if name in local:
+                rows = rows.assign(**spreads_of(name, latest, records.columns))
     if _BATCH_SHARE in records and "loss" in records:
         losses = records["loss"].unstack().ffill().mask(has_left)
         shares = records[_BATCH_SHARE].unstack().ffill().fillna(1).where(losses.notna())
@@ -193,13 +209,15 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int]) -> pandas.Data
     return rows
 
 
-def _mean_by_step(metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int) -> pandas.DataFrame:
+def _mean_by_step(
+    metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int, local: Collection[str]
+) -> pandas.DataFrame:
     """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
     by_step = metrics.groupby(["step", "peer"])
     records = by_step.mean()
     evaluated = records.columns.intersection([*LOCAL, *LOCAL.values()])
     records[evaluated] = by_step[evaluated].last()
-    rows = _mean_of_peers(records, set(finished.index))
+    rows = _mean_of_peers(records, set(finished.index), local)
     # A peer that finishes early takes part in the remaining rounds, without recording them.
     early = finished[finished.steps < last_step]
     for name in records.columns.intersection(["bytes_sent", "bytes_received"]):
@@ -209,13 +227,13 @@ def _mean_by_step(metrics: pandas.DataFrame, finished: pandas.DataFrame, last_st
     return rows.reset_index()
 
 
-def _mean_by_time(metrics: pandas.DataFrame, finished: set[int]) -> pandas.DataFrame:
+def _mean_by_time(metrics: pandas.DataFrame, finished: set[int], local: Collection[str]) -> pandas.DataFrame:
     """Asynchronous peers reach a step at different times, so this averages their last records in a window."""
     import pandas
 
     windows = pandas.cut(metrics.seconds, _TIME_WINDOWS, labels=False).rename("window")
     latest = metrics.groupby([windows, "peer"]).last()
-    rows = _mean_of_peers(latest, finished)
+    rows = _mean_of_peers(latest, finished, local)
     rows["seconds"] = latest.seconds.groupby("window").max()
     # A peer without a record in the window has not advanced.
     rows["bytes_sent"] = latest.bytes_sent.unstack().ffill().fillna(0).mean(axis=1)

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
 
 import numpy
 import pandas
 
 from .._runtime.errors import ConfigError
+from .._runtime.validate import check_names
 from .columns import PROGRESS
 from .statistics import Combination, Metric, Runs, Source, interval
 from .table import Table, table
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 __all__ = ["Table", "dots", "lines", "scatter", "table"]
+
+Scale: TypeAlias = Literal["linear", "log"]
 
 _PANEL_WIDTH, _PANEL_HEIGHT = 3.4, 2.9  # inches
 _LOG_RATIO = 10
@@ -31,10 +34,12 @@ def lines(
     *,
     line: str | None = None,
     only: Mapping[str, Any] | None = None,
+    xscale: Scale | None = None,
+    yscale: Scale | None = None,
 ) -> Figure:
     """Draws learning curves, with one panel for each ``x`` and each combination of the other axes.
 
-    Bars show the range of the seeds. The x axis is logarithmic if the runs differ tenfold.
+    Bars show the range of the seeds.
 
     Args:
         results: The runs to compare.
@@ -43,6 +48,9 @@ def lines(
             Alternatively a swept setting, such as ``"alpha"``, against which the final results are drawn.
         line: The axis whose values get a line each. By default, the one with the most values.
         only: Restricts axes to a value or a list of values. The remaining lines keep their colours.
+        xscale: ``"linear"`` or ``"log"``. By default, the axis is logarithmic if the runs differ tenfold.
+        yscale: The same for y. By default, only the consensus distance is logarithmic. A logarithmic axis
+            omits the points that are not positive.
 
     Raises:
         ConfigError: An axis, value or metric does not exist.
@@ -74,8 +82,8 @@ def lines(
         else:
             curves = {each.labels[line]: each.curves(name, y) for each in groups[title]}
             ends = [at[-1] for at, _ in curves.values() if len(at)]
-        axes.set_xscale(_scale(_spans_decade(ends)))
-        axes.set_yscale(_scale(y == "consensus_distance" and runs.rows[y].max() > 0))
+        axes.set_xscale(_scale(xscale, _spans_decade(ends)))
+        axes.set_yscale(_scale(yscale, y == "consensus_distance" and runs.rows[y].max() > 0))
         for value, (at, seeds) in curves.items():
             _draw_curve(axes, runs, line, value, at, seeds, marks_every_point=bool(swept))
         format_axis(axes.xaxis, x_metric)
@@ -96,6 +104,7 @@ def dots(
     line: str | None = None,
     only: Mapping[str, Any] | None = None,
     confidence: float = 0.95,
+    xscale: Scale | None = None,
 ) -> Figure:
     """Draws final results with their confidence intervals, in one row for each value of an axis.
 
@@ -106,6 +115,7 @@ def dots(
         line: The axis whose values get a colour each. By default, that of the rows.
         only: As for ``lines()``.
         confidence: The level of the Student's t intervals.
+        xscale: As for ``lines()``.
     """
     from .figure import format_axis, literal, style
 
@@ -123,7 +133,9 @@ def dots(
     figure.set_figwidth(figure.get_figwidth() + 0.06 * max(map(len, names)))
     means = [each.values(x).mean() for each in runs.combinations]
     for axes, combinations in zip(grid, groups.values()):
-        axes.set_xscale(_scale(metric.unit != "%" and _spans_decade(means) and numpy.nanmin(means) > 0))
+        axes.set_xscale(
+            _scale(xscale, metric.unit != "%" and _spans_decade(means) and numpy.nanmin(means) > 0)
+        )
         for each in combinations:
             mean, width = interval(each.values(x), confidence)
             ends = numpy.array([mean - width, mean + width])
@@ -151,6 +163,8 @@ def scatter(
     line: str | None = None,
     panel: str | None = None,
     only: Mapping[str, Any] | None = None,
+    xscale: Scale | None = None,
+    yscale: Scale | None = None,
 ) -> Figure:
     """Draws one final result against another, such as accuracy against traffic.
 
@@ -162,6 +176,8 @@ def scatter(
         panel: The axis whose values get a panel each. The values of other axes are written next to the
             points.
         only: As for ``lines()``.
+        xscale: As for ``lines()``.
+        yscale: The same for y, which is linear by default.
     """
     from .figure import format_axis, literal, style
 
@@ -174,7 +190,8 @@ def scatter(
     figure, grid = _panels(f"{y} by {x}", list(groups), 3, share_x=True)
     is_wide = _spans_decade([each.values(x).mean() for each in runs.combinations])
     for axes, combinations in zip(grid, groups.values()):
-        axes.set_xscale(_scale(is_wide))
+        axes.set_xscale(_scale(xscale, is_wide))
+        axes.set_yscale(_scale(yscale, False))
         for each in combinations:
             point = each.values(x).mean(skipna=False), each.values(y).mean(skipna=False)
             look = style(runs.axes[line].index(each.labels[line])) | {"linestyle": "", "markersize": 6}
@@ -320,5 +337,8 @@ def _spans_decade(values: Sequence[float]) -> bool:
     return bool(positive) and max(positive) >= _LOG_RATIO * min(positive)
 
 
-def _scale(is_log: bool) -> str:
+def _scale(chosen: Scale | None, is_log: bool) -> str:
+    if chosen is not None:
+        check_names([chosen], get_args(Scale), "scale")
+        return chosen
     return "log" if is_log else "linear"

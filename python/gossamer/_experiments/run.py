@@ -69,6 +69,8 @@ class Run:
             )
         self.settings: dict[str, Any] = to_plain(settings)
         stated = self.settings.get("topology.peers") or size_of(self.settings.get("topology"))
+        if peers is None and not stated and isinstance(function, Task):
+            peers = function.peers
         self.peers = _count_peers(peers, stated)
         if seed is not None and not (isinstance(seed, numbers.Integral) and 0 <= seed < 2**63):
             raise ConfigError(f"seed must be a non-negative integer, got {seed!r}")
@@ -223,7 +225,8 @@ def _label_run(files: dict[str, Any], params: dict[str, Any], settings: dict[str
     labels = _labels(files | params | settings)
     if settings.get("topology") is not None:  # the run's summary has one name for all custom graphs
         labels["topology"] = topology_label(settings["topology"])
-    if settings.get("algorithm") == "custom":  # the summary has the name of the rule
+    algorithm = settings.get("algorithm")
+    if algorithm == "custom" or callable(algorithm):  # the summary has the name of the rule
         del labels["algorithm"]
     return labels
 

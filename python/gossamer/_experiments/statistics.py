@@ -16,8 +16,9 @@ from .._core import parse_bytes, parse_seconds, student_t_quantile
 from .._runtime.errors import ConfigError
 from .._runtime.peer import StrPath
 from .._runtime.validate import check_names, to_plain
-from .columns import COLUMNS, PROGRESS
+from .columns import COLUMNS, LOCAL, PROGRESS
 from .results import Results, is_sweep, read_sweep, results
+from .spread import SPREADS
 
 Source: TypeAlias = pandas.DataFrame | Results | StrPath
 
@@ -43,6 +44,12 @@ _METRICS = {
     "local_test_loss": Metric("test loss of the local models", "", -1),
     "local_accuracy": Metric("accuracy of the local models", "%", 1),
     "consensus_distance": Metric("consensus distance", "", -1),
+}
+_METRICS |= {
+    name + suffix: Metric(f"{word} {metric.title}", metric.unit, -1 if suffix == "_std" else metric.sign)
+    for name, metric in _METRICS.items()
+    if name in LOCAL.values()
+    for suffix, word in SPREADS.items()
 }
 
 

@@ -12,18 +12,23 @@ from .._core import Network, TaskConfig
 from .._runtime.errors import ConfigError
 from .._runtime.peer import to_arguments
 from .run import Run
-from .task import Task
+from .task import Task, builds_model
+from .task_topology import with_graph
 
 
-def check_task_settings(settings: Mapping[str, Any]) -> None:
+def check_task_settings(task: Task, settings: Mapping[str, Any]) -> None:
     """Raises ConfigError for the settings that a task rules out, and that a config cannot express."""
-    trainer = settings.get("trainer")
-    if "trainer.task" in settings or (isinstance(trainer, Mapping) and "task" in trainer):
+
+    def is_set(section: str, key: str) -> bool:
+        keys = settings.get(section)
+        return f"{section}.{key}" in settings or (isinstance(keys, Mapping) and key in keys)
+
+    if is_set("trainer", "task"):
         raise ConfigError("trainer.task selects a built-in model, but the task has its own; remove it")
-    if callable(settings.get("topology")):
+    if is_set("seeds", "model") and not builds_model(task):
         raise ConfigError(
-            "a task cannot use a topology function; list its graphs as a schedule, or pass a training "
-            "function instead of the task"
+            "seeds.model has no effect, because the task's model has its weights; pass a function that "
+            "builds the model, or remove it"
         )
 
 
@@ -40,9 +45,9 @@ class TaskRun:
                 "`params` are the arguments of a function; for a task, use settings such as "
                 "trainer={'optimizer': {'learning_rate': 0.1}}"
             )
-        check_task_settings(run.settings)
+        check_task_settings(task, run.settings)
         _, settings = run.override(None, {}, is_temporary=run.out is None)
-        self._arguments = to_arguments(settings)
+        self._arguments = to_arguments(with_graph(task, run.config, settings, run.peers))
         self._task, self._run, self._simulated = task, run, simulated
 
     def prepare(self, directory: Path) -> None:
@@ -64,17 +69,19 @@ class TaskRun:
         ``on_start`` gets a sentence that says in which way, and ``on_progress`` the peers' total steps and
         the virtual seconds.
         """
-        from .task_model import open_task  # imports PyTorch
+        from .task_trainer import open_task  # imports PyTorch
 
-        with open_task(self._task) as model:
-            self._load_config().simulate(model, network, str(directory), on_start, on_progress)
+        config = self._load_config()
+        with open_task(self._task, config) as model:
+            config.simulate(model, network, str(directory), on_start, on_progress)
 
     def run_peer(self, directory: Path) -> None:
         """Trains the peer of this process. Raises SystemExit if it has stopped on request."""
-        from .task_model import open_task
+        from .task_trainer import open_task
 
-        with open_task(self._task) as model:
-            exit_code = self._load_config().run_peer(model, str(directory))
+        config = self._load_config()
+        with open_task(self._task, config) as model:
+            exit_code = config.run_peer(model, str(directory))
         if exit_code:
             raise SystemExit(exit_code)
 

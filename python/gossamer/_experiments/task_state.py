@@ -20,6 +20,8 @@ from torch import Tensor, nn
 
 _GENERATORS = (numpy.random.Generator, numpy.random.RandomState, random.Random, torch.Generator)
 _REGISTRIES = ("_modules", "_parameters", "_buffers")  # the dicts in which a module keeps those members
+# A recurrent layer lists its current parameters in these, and renews them in each pass.
+_RECURRENT_CACHES = ("_flat_weights", "_flat_weight_refs")
 # Their classes and global variables hold no state of a task, and lead to nearly all objects of the process.
 _LIBRARIES = {"torch", "numpy", *sys.stdlib_module_names}
 
@@ -88,7 +90,8 @@ def _leaves(name: str, value: Any, parents: tuple[int, ...] = ()) -> Iterator[tu
     if id(value) in parents:
         return
     if isinstance(value, nn.Module):
-        members = {key: each for key, each in vars(value).items() if key not in _REGISTRIES}
+        skipped = _REGISTRIES + _RECURRENT_CACHES if isinstance(value, nn.RNNBase) else _REGISTRIES
+        members = {key: each for key, each in vars(value).items() if key not in skipped}
         members |= value._modules | value._parameters | value._buffers
     elif isinstance(value, dict):
         members = value

@@ -239,7 +239,8 @@ void AggregatorRole::write_results(const FinalResults& results, std::optional<Pe
                                    const std::string& speedup_estimate, const std::string& plan,
                                    const std::string& advice) {
   std::optional<Evaluation> averaged;
-  if (!server && results.evaluate_averaged) averaged = results.evaluate_averaged();
+  // The server of a task may have a test set of its own, on which it has evaluated the same model.
+  if ((!server || !run_.external_loop) && results.evaluate_averaged) averaged = results.evaluate_averaged();
   const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
   if (!warning.empty()) log_.warn("{}", warning);
 

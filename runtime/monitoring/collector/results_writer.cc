@@ -48,6 +48,7 @@ Result<> ResultsWriter::write(const FinalResults& results) {
   own.accuracy = results.local.accuracy;
   own.distance = results.distance;
   own.scalars = records_.final_scalars();
+  own.scalars.insert(results.local.scalars.begin(), results.local.scalars.end());
   totals_.update_account_traffic();
   own.accounts = accountant_.own();
   GOSSAMER_TRY(delivery_.send_summary(own));

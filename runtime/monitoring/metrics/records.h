@@ -25,6 +25,7 @@ struct Evaluation {
   double loss = 0;      // mean over the test set, without regularisation
   double accuracy = 0;  // fraction of correct predictions; NaN unless the task is classification
   std::uint64_t samples = 0;
+  std::map<std::string, double> scalars = {};  // the metrics of a PyTorch task
 };
 
 // One per interval and peer. Counters are totals since the start of the run.

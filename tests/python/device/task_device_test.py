@@ -9,7 +9,7 @@ from helpers.devices import FAKE_GPUS
 from torch import nn
 
 import gossamer
-from gossamer._experiments.task_model import TaskModel
+from gossamer._experiments.task_trainer import TaskTrainer
 
 pytestmark = pytest.mark.gpu
 SETTINGS = {"algorithm": "d-psgd", "topology": "ring"}
@@ -48,10 +48,32 @@ def test_gpu_agrees_with_the_cpu(start, fork_server):
     )
 
 
+class Recurrent(nn.Module):
+    def __init__(self, kind):
+        super().__init__()
+        self.layer = getattr(nn, kind)(2, 8, batch_first=True)
+
+    def forward(self, inputs):
+        return self.layer(inputs.unflatten(1, (4, 2)))[0][:, -1]
+
+
+def losses_with_recurrent_layer(device, kind):
+    torch.manual_seed(0)
+    task = make_task(device, Recurrent(kind))
+    return gossamer.simulate(task, 3, trainer={"steps": 3}, **SETTINGS).peers.test_loss.tolist()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["RNN", "GRU"])  # the fake GPUs lack the kernels of an LSTM
+def test_recurrent_layers_agree_with_the_cpu(kind, fork_server):
+    expected, actual = (fork_server.call(losses_with_recurrent_layer, each, kind) for each in ("cpu", "cuda"))
+    assert actual == pytest.approx(expected, rel=1e-3)
+
+
 def operations_of_each_pass(peers):
     """Counts the launches and copies."""
     fake_gpus = sys.modules["fake_gpus"]
-    compute = TaskModel.compute_gradients
+    compute = TaskTrainer.compute_gradients
     counts = []
 
     def count(*arguments):
@@ -60,7 +82,7 @@ def operations_of_each_pass(peers):
         counts.append(fake_gpus.operations()[0] - before)
         return losses
 
-    TaskModel.compute_gradients = count
+    TaskTrainer.compute_gradients = count
     task = make_task("cuda", nn.BatchNorm1d(8), nn.Dropout())
     gossamer.simulate(task, peers, trainer={"steps": 3, "batch_size": 4}, **SETTINGS)
     return counts

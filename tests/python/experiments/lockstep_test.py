@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 
 import gossamer
 from gossamer._experiments import task_slices
-from gossamer._experiments.task_model import TaskModel
+from gossamer._experiments.task_trainer import TaskTrainer
 
 FEATURES, CLASSES = 6, 3
 SLOW = {"nic_bandwidth": "1 Mbit/s", "latency": "20 ms"}
@@ -33,13 +33,13 @@ def in_empty_directory(tmp_path, monkeypatch):
 def slices(monkeypatch):
     """Makes the slices small, and records the number of peers in each."""
     sizes = []
-    compute = TaskModel._compute_slice
+    compute = TaskTrainer._compute_slice
 
     def record(self, weights, *others):
         sizes.append(len(weights))
         return compute(self, weights, *others)
 
-    monkeypatch.setattr(TaskModel, "_compute_slice", record)
+    monkeypatch.setattr(TaskTrainer, "_compute_slice", record)
     monkeypatch.setattr(task_slices, "_CPU_ELEMENTS", 500)
     return sizes
 

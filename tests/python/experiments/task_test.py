@@ -22,7 +22,7 @@ from torch.nn.utils import prune
 
 import gossamer
 from gossamer import ConfigError, Task, _core
-from gossamer._experiments.task_model import TaskModel
+from gossamer._experiments.task_trainer import TaskTrainer
 
 FEATURES, CLASSES = 6, 3
 SLOW = {"nic_bandwidth": "1 Mbit/s", "latency": "20 ms"}
@@ -49,13 +49,13 @@ def in_empty_directory(tmp_path, monkeypatch):
 def calls(monkeypatch):
     """Records each request for gradients, as a matrix with one row of sample indices per peer."""
     recorded = []
-    compute = TaskModel.compute_gradients
+    compute = TaskTrainer.compute_gradients
 
     def record(self, batch, buffers, rows, seeds):
         recorded.append(torch.frombuffer(rows, dtype=torch.int64).view(len(seeds), -1).clone())
         return compute(self, batch, buffers, rows, seeds)
 
-    monkeypatch.setattr(TaskModel, "compute_gradients", record)
+    monkeypatch.setattr(TaskTrainer, "compute_gradients", record)
     return recorded
 
 
@@ -721,11 +721,6 @@ def test_sweep_tells_apart_tasks_with_equal_weights_and_data():
 # Errors.
 
 
-class Recurrent(nn.LSTM):
-    def forward(self, inputs):
-        return super().forward(inputs[None])[0][0]
-
-
 def checkpointed(inputs):
     return torch.utils.checkpoint.checkpoint(torch.sin, inputs, use_reentrant=False)
 
@@ -739,10 +734,8 @@ def checkpointed(inputs):
         Apply(lambda inputs: inputs * numpy.random.rand()),
         Apply(checkpointed),
         nn.BatchNorm1d(8, momentum=None),
-        nn.Linear(8, 8).double(),
-        Recurrent(8, 8),
     ],
-    ids=["item", "branch", "random", "numpy", "checkpoint", "cumulative", "float64", "lstm"],
+    ids=["item", "branch", "random", "numpy", "checkpoint", "cumulative"],
 )
 def test_model_that_vmap_cannot_run_points_to_a_function(layer):
     with raises("pass a training function"):
@@ -893,7 +886,7 @@ def test_error_of_plain_pytorch_gets_no_remedy():
         ({"algorithm": "all-reduce", "overlap": "layerwise"}, "layer by layer; pass a training function"),
         ({"algorithm": "all-reduce", "overlap": "backward"}, "layer by layer; pass a training function"),
         ({"algorithm": "custom"}, "pass a training function"),
-        ({"topology": lambda round, peers: "ring"}, "pass a training function"),
+        ({"topology": lambda round, peers: "ring"}, "for one graph per round"),
         ({"params": {"lr": 1}}, "arguments of a function"),
         ({"trainer": {"task": "mlp"}}, "has its own"),
         ({"seeds.model": 3}, "remove it"),
@@ -909,7 +902,7 @@ def test_settings_that_do_not_suit_a_task(settings, message, start):
 @pytest.mark.parametrize(
     "changes, message",
     [
-        ({"model": mlp}, "must be a torch.nn.Module"),
+        ({"model": "mlp"}, "must be a torch.nn.Module"),
         ({"model": mlp().requires_grad_(False)}, "no trainable parameters"),
         ({"model": nn.LazyLinear(3)}, "initialize the model"),
         ({"loss": nn.CrossEntropyLoss}, "must be a function"),

@@ -6,7 +6,7 @@ import math
 import os
 import statistics
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor
 from pathlib import Path
 from typing import Any
@@ -19,13 +19,15 @@ from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
 from ..columns import LOGGED, METRICS, NOTES, PROGRESS, unique_names
 from ..run import directory_or_temporary
-from ..task import Task
+from ..statistics import label
+from ..task import Task, builds_model
 from .code_axis import Choice, Code, find_code_axis
 from .grid import PARAMETER, Cell, as_list, expand, read_axis, read_named_variant
 from .outputs import OutputFiles, claim_directory
 from .remote import Remote
 from .runner import Backend, Forks, Outcome, Runner, Trial
 from .tuning import Tuning, describe
+from .with_rules import WithRules, find_rules
 from .workloads import (
     STREAMS,
     Budget,
@@ -41,6 +43,7 @@ from .workloads import (
 )
 
 _LENGTH_KEYS = ("trainer.steps", "trainer.epochs", "trainer.time", PARAMETER + "steps")
+_POINTS = 20
 
 
 def sweep(
@@ -70,7 +73,8 @@ def sweep(
     A name in ``grid``, ``tune`` or ``settings`` that is a parameter of the function is passed to it. Any
     other name is a config key, ``peers``, ``network`` or ``faults``. The function also receives ``seed`` and
     ``peers`` if it has these parameters. A task has the keys of the section ``trainer`` instead, which may be
-    shortened, as in ``steps=100`` or ``learning_rate=0.1``.
+    shortened, as in ``steps=100`` or ``learning_rate=0.1``. Its ``algorithm`` may be a rule, which receives
+    the names that are its parameters.
 
     Args:
         function: Trains one peer. If it returns a number or a dict of numbers, they join the final results.
@@ -151,9 +155,10 @@ class Sweep:
             numbers, vary = _read_seeds(seeds, choice.code)
             if id(choice.code) not in workloads:
                 options = SweepOptions(os.fspath(base), _read_budget(budget or {}), vary, depends)
-                workloads[id(choice.code)] = _choose_workload(
-                    options, choice.code, command, engine, points, grid
-                )
+                workload = _choose_workload(options, choice.code, command, engine, points, grid)
+                if workload.task and (rules := list(find_rules([grid, settings, tune]))):
+                    workload = WithRules(workload, workload.task, rules, points or _POINTS)
+                workloads[id(choice.code)] = workload
             self.cells += _expand_choice(
                 workloads[id(choice.code)], grid, code_axis, choice, settings, numbers
             )
@@ -289,7 +294,7 @@ class Sweep:
             else:
                 trial = trials[cell]
                 rows += self._rows_of(cell, self._runner[trial], f"trials/{trial.key}/run")
-        table = pandas.DataFrame(rows)
+        table = _to_table(rows, self.axes)
         first = [*self.axes, "seed", *PROGRESS, *METRICS]
         others = table.columns.drop([*first, *NOTES], errors="ignore")
         return table.reindex(columns=[*first, *others, *NOTES])
@@ -322,7 +327,9 @@ class Sweep:
 
     def save(self, rows: pandas.DataFrame) -> None:
         self.files.remove("tuning.csv")
-        for name, table in ("results.csv", rows), ("tuning.csv", pandas.DataFrame(self.tuning.rows())):
+        candidates = self.tuning.rows()
+        labels = {name for row in candidates for name in row} - {"steps", "score"}
+        for name, table in ("results.csv", rows), ("tuning.csv", _to_table(candidates, labels)):
             if len(table):
                 temporary = self._runner.directory / f"{name}.tmp"
                 table.to_csv(temporary, index=False)
@@ -339,6 +346,16 @@ class Sweep:
     def check_any_succeeded(self, rows: pandas.DataFrame) -> None:
         if rows.error.notna().all():
             raise Error(f"every run failed; {self.cells[0]}: {rows.error.iloc[0]}")
+
+
+def _to_table(rows: list[dict[str, Any]], labels: Iterable[str]) -> pandas.DataFrame:
+    """Keeps the values of the columns ``labels`` apart. pandas rounds large integers among floats."""
+    table = pandas.DataFrame(rows)
+    for name in labels:
+        given = pandas.Series([row.get(name) for row in rows], dtype=object)
+        if not given.map(label).equals(table[name].map(label)):
+            table[name] = given
+    return table
 
 
 def _expand_choice(
@@ -373,8 +390,8 @@ def _read_seeds(seeds: int | Mapping[str, Any], function: Code) -> tuple[range, 
     if not callable(function):
         known.append("vary")
     streams = list(STREAMS)
-    if isinstance(function, Task):
-        streams.remove("model")  # a task brings its initial weights
+    if isinstance(function, Task) and not builds_model(function):
+        streams.remove("model")
     check_names(seeds, known, "seeds")
     first = check_count(seeds.get("first", 1), "seeds.first", minimum=0)
     vary = as_list(seeds.get("vary", [name for name in streams if name != "split"]), "seeds.vary")
@@ -415,7 +432,7 @@ def _choose_workload(
             raise ConfigError("`depends` applies only to a `function` or `command`; remove it")
     if not callable(function) and not command and engine == "simulate":
         if points is None:
-            points = 20
+            points = _POINTS
         return SimulatedTrainer(options, check_count(points, "points"), task)
     if points is not None or options.budget.bytes or options.budget.seconds:
         raise ConfigError(

@@ -17,6 +17,7 @@ from ..._runtime.topology import Topology, size_of, to_config, topology_label
 from ..._runtime.validate import check_names, suggest, to_plain
 from .. import statistics
 from ..columns import COLUMNS
+from ..rules.signature import rule_name
 
 # Maps config keys, "network", "faults" and PARAMETER + name to values.
 Settings = dict[str, Any]
@@ -47,6 +48,8 @@ def label_of(value: Any, origin: str, key: str | None = None) -> Any:
         return "none"
     if isinstance(value, Topology | os.PathLike):
         return str(value)
+    if key == "algorithm" and callable(value):
+        return rule_name(value)
     if hasattr(value, "__name__"):
         return value.__name__
     try:
@@ -84,7 +87,7 @@ class Keys:
         sections = {key.split(f".{name}.")[0] + f".{name}" for key in self._keys if f".{name}." in key}
         if section and len(sections) == 1:
             return sections.pop()
-        matches = self._matches(name)
+        matches = self.ending_with(name)
         # "lr" and "kind" match only outer.lr and trainer.schedule.kind, which is not what users mean.
         if len(matches) == 1 and not sections and name not in ("lr", "kind"):
             return matches[0]
@@ -98,7 +101,7 @@ class Keys:
         key = self.find(name, section)
         if key:
             return key
-        matches = self._matches(name)
+        matches = self.ending_with(name)
         if matches:
             hint = "specify one of " + ", ".join(f"`{key}`" for key in matches)
         else:
@@ -110,7 +113,8 @@ class Keys:
             what += " or a parameter"
         raise ConfigError(f"{origin}: `{name}` is not {what}; {hint}")
 
-    def _matches(self, name: str) -> list[str]:
+    def ending_with(self, name: str) -> list[str]:
+        """Returns the config keys that ``name`` could be short for."""
         return [key for key in self._keys if key.endswith(f".{name}")]
 
     def settings(self, values: Mapping[str, Any], origin: str, prefix: str = "") -> Settings:
@@ -199,6 +203,11 @@ class Cell:
                         del merged[old]
                 merged[key] = value
         return merged
+
+    def parameters(self) -> dict[str, Any]:
+        """Returns the settings that are arguments of the user's code."""
+        settings = self.settings()
+        return {key.removeprefix(PARAMETER): settings[key] for key in settings if key.startswith(PARAMETER)}
 
     def check_peers(self) -> None:
         """Raises ConfigError if ``peers`` contradicts the size of the graph."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import numbers
 import os
@@ -13,19 +14,22 @@ from pathlib import Path
 from typing import Any
 
 import numpy
+import pandas
 
-from ..._core import TrialConfig, config_keys, recorded_name
+from ..._core import TaskConfig, TaskPlan, TrialConfig, config_keys, recorded_name
 from ..._runtime.errors import Error
 from ..._runtime.launch import die_with_parent
 from ..._runtime.peer import WorkerHandle
 from ..._runtime.validate import dump_setting, load_network
 from ..columns import COLUMNS, LOGGED, QUALITY, RECORDED, unique_names
-from ..launch import launch
 from ..results import Results, has_records, results
 from ..run import Run
+from ..spread import spreads_of
 from ..task import Task
 from .grid import PARAMETER, SIMULATOR_KEYS, Settings
 from .runner import Outcome
+
+_EVERY_RECORD = 1e-9  # epochs
 
 
 def repeat(outcome: Outcome, out: Path) -> Outcome:
@@ -50,11 +54,25 @@ def simulate_trainer(
         (out / "run.yaml").write_text(text)
     arguments = load_network(*conditions), points, evaluate, str(out) if keep else ""
     if task is None:
-        return Outcome(*config.with_data(contents).simulate(*arguments))
-    from ..task_model import open_task  # imports PyTorch
+        points_of_curve, error = config.with_data(contents).simulate(*arguments)
+    else:
+        from ..task_trainer import open_task  # imports PyTorch
 
-    with open_task(task) as model:
-        return Outcome(*config.simulate(*arguments, model))
+        if not evaluate:  # a probe has too few test samples for some metrics
+            task = dataclasses.replace(task, metrics=None)
+        with open_task(task, config.task_config()) as model:
+            points_of_curve, error = config.simulate(*arguments, model)
+    return Outcome(_summarize_peers(points_of_curve), error)
+
+
+def _summarize_peers(points: list[tuple[dict[str, float], dict[str, list[float]]]]) -> list[dict[str, float]]:
+    """Takes the values of the run and of each peer's model, and returns rows like those of the curves."""
+    rows = pandas.DataFrame([of_run for of_run, _ in points])
+    names = dict.fromkeys(name for _, of_peers in points for name in of_peers)
+    for name in names:
+        values = pandas.DataFrame([of_peers.get(name, []) for _, of_peers in points], dtype=float)
+        rows = rows.assign(**{name: values.mean(axis=1)}, **spreads_of(name, values, names))
+    return list(rows.to_dict("records"))
 
 
 def run_processes(text: str, data: Settings, words: list[str], out: Path) -> Outcome:
@@ -98,9 +116,28 @@ def run_function(
         return Outcome(_rows_of(error.results), error=str(error.__cause__ or error))
 
 
-def launch_task(task: Task, text: str, peers: int, out: Path) -> Outcome:
+def run_task(
+    start: Callable[..., Results],
+    task: Task,
+    text: str,
+    peers: int,
+    arguments: dict[str, Any],
+    points: int,
+    out: Path,
+) -> Outcome:
+    """``start`` is ``simulate()`` or ``launch()``. Unless ``points`` is 0, it says how often to evaluate."""
+    file = _write_config(text, out)
+    if points:
+        from ..task_data import describe_samples  # imports PyTorch
+
+        config = TaskConfig.load(str(file), [], peers, simulated=True, checks=False)
+        interval = max(TaskPlan.create(config, describe_samples(task)).steps // points, 1)
+        arguments = arguments | {
+            "report.interval_steps": interval,
+            "report.evaluate_every_epochs": _EVERY_RECORD,
+        }
     try:
-        return _outcome_of(out, launch(task, peers, config=_write_config(text, out), out=out, progress=False))
+        return _outcome_of(out, start(task, peers, config=file, out=out, progress=False, **arguments))
     except Error as error:
         if error.results is None:
             raise

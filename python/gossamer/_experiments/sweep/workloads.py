@@ -28,15 +28,16 @@ from ..run import import_generators
 from ..simulate import simulate
 from ..task import Task
 from ..task_run import check_task_settings
+from ..task_topology import ANY_GRAPH, PartitionGraphs
 from .fingerprint import UnknownCodeError, fingerprint, listed_paths, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
 from .training import (
     config_variables,
-    launch_task,
     repeat,
     run_function,
     run_processes,
+    run_task,
     simulate_trainer,
     to_sets,
 )
@@ -98,6 +99,7 @@ class Workload:
         self.setting_warnings: dict[str, None] = {}  # an ordered set; unlike `warnings`, not about the cache
         self._runtime = runtime()
         self._unique = uuid.uuid4().hex
+        self._graphs: PartitionGraphs | None = None
 
     @functools.cached_property
     def keys(self) -> Keys:
@@ -105,9 +107,11 @@ class Workload:
 
     def rejection(self, cell: Cell) -> str:
         """Returns why the settings are incompatible, or an empty string. Raises if a value is invalid."""
+        if not self.simulated:
+            _reject_simulated_conditions(cell)
         cell.check_peers()
         try:
-            self._config(cell).check()
+            self._check(self._config(cell))
         except Error as error:
             check_values(cell)
             if error.code == ErrorCode.NOT_FOUND:
@@ -134,13 +138,41 @@ class Workload:
         """Returns the trial of an accepted cell, given the outcome of its ``probe()``."""
         raise NotImplementedError
 
-    def _config(self, cell: Cell) -> TrialConfig:
+    def _check(self, config: TrialConfig) -> None:
+        config.check()
+
+    def _config(self, cell: Cell, shortening: Shortening | None = None) -> TrialConfig:
+        """Does not apply ``shortening``, but a graph may depend on the training samples that it leaves."""
         settings = cell.settings()
-        layers = [(origin, to_sets(layer)) for origin, layer in cell.layers()]
+        function = settings.get("topology")
+        if self.task is None or not callable(function):
+            return self._load(cell)
+        config = self._load(cell)
+        if shortening:
+            config.hold_out(shortening.validation)
+        self._graphs = self._graphs or PartitionGraphs(self.task)
+        graph = self._graphs.compute(function, config.task_config(), settings)
+        return self._load(cell, graph)
+
+    def _load(self, cell: Cell, graph: Any = ANY_GRAPH) -> TrialConfig:
+        """For a task, ``graph`` takes the place of a topology function."""
+        stand_ins = {"topology": graph, "algorithm": "custom"} if self.task else {}
+
+        def without_functions(layer: Settings) -> Settings:
+            plain: Settings = {}
+            for key, value in layer.items():
+                is_replaced = callable(value) and key in stand_ins
+                plain |= self.keys.assign(key, stand_ins[key], key) if is_replaced else {key: value}
+            return plain
+
+        settings = without_functions(cell.settings())
+        layers = [(origin, to_sets(without_functions(layer))) for origin, layer in cell.layers()]
         task_layers = []
         if self.task is not None:
-            check_task_settings(settings)
+            check_task_settings(self.task, settings)
             task_layers = [("task", [("trainer.task", "pytorch")])]
+            if self.task.peers:
+                task_layers.append(("task", [("topology.peers", str(self.task.peers))]))
         load = functools.partial(TrialConfig.load, self.options.base)
         if "topology" in settings and not has_peers(settings["topology"]):
             peers = (
@@ -166,7 +198,7 @@ class Workload:
 
     def _user_key(self, cell: Cell, shortening: Shortening | None, *parts: Any) -> tuple[str, bool]:
         """Returns the key of a trial of the user's code, and whether earlier results can be reused."""
-        return self._code_key([_label(cell), repr(cell.tuned), repr(shortening)], parts)
+        return self._code_key([label_of_trial(cell), repr(cell.tuned), repr(shortening)], parts)
 
     @functools.cached_property
     def _task_key(self) -> tuple[str, bool]:
@@ -208,21 +240,21 @@ class SimulatedTrainer(Workload):
         self._points = points
 
     def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
-        config, settings = self._config(cell), cell.settings()
+        config, settings = self._config(cell, shortening), cell.settings()
         budget = self.options.budget
         if budget.seconds and config.supports_time_limit:  # each peer takes as many steps as it can
             config.steps, config.seconds = budget.steps, budget.seconds
             budget = dataclasses.replace(budget, seconds=0)
         if probe and probe.error:
-            return Trial(_label(cell), fingerprint(probe.error), functools.partial(repeat, probe))
+            return Trial(label_of_trial(cell), fingerprint(probe.error), functools.partial(repeat, probe))
         if probe:
             config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
         if not shortening:
-            return self._simulation(_label(cell), config, settings, self._points, keep=True)
-        _shorten(config, shortening)
+            return self._simulation(label_of_trial(cell), config, settings, self._points, keep=True)
+        shorten(config, shortening)
         if not config.depends_on_timing and not settings.get("faults"):
             settings = {}  # the network cannot change the score, so one search serves all networks
-        return self._simulation(_label(cell), config, settings, 1)
+        return self._simulation(label_of_trial(cell), config, settings, 1)
 
     def probe(self, cell: Cell) -> Trial | None:
         config, settings, budget = self._config(cell), cell.settings(), self.options.budget
@@ -263,7 +295,7 @@ class SimulatedTrainer(Workload):
             return Trial(label, key, work, files, lambda: config.with_data(contents), keep_failure=True)
         task_key, reuse = self._task_key
         key, files = fingerprint([key, task_key]), files + self._depends_paths
-        return Trial(label, key, work, files, _import_torch, reuse, keep_failure=True, uses_torch=True)
+        return Trial(label, key, work, files, import_torch, reuse, keep_failure=True, uses_torch=True)
 
 
 class LaunchedTask(Workload):
@@ -276,22 +308,20 @@ class LaunchedTask(Workload):
         super().__init__(options)
         self.task: Task = task
 
-    def rejection(self, cell: Cell) -> str:
-        _reject_simulated_conditions(cell)
-        return super().rejection(cell)
-
     def processes(self, cell: Cell) -> int:
         return self._config(cell).peers
 
     def trial(self, cell: Cell, shortening: Shortening | None, probe: Outcome | None) -> Trial:
-        config = self._config(cell)
+        config = self._config(cell, shortening)
         if shortening:
-            _shorten(config, shortening)
+            shorten(config, shortening)
         text = config.to_yaml()
         task_key, reuse = self._task_key
         key = fingerprint([task_key, "run", text])
-        work = functools.partial(launch_task, self.task, text, config.peers)
-        return Trial(_label(cell), key, work, self._depends_paths, _import_torch, reuse, uses_torch=True)
+        work = functools.partial(run_task, launch, self.task, text, config.peers, {}, 0)
+        return Trial(
+            label_of_trial(cell), key, work, self._depends_paths, import_torch, reuse, uses_torch=True
+        )
 
 
 class Processes(Workload):
@@ -317,10 +347,6 @@ class Processes(Workload):
         if command:
             self._check_budget("add the placeholder {steps} to the command")
 
-    def rejection(self, cell: Cell) -> str:
-        _reject_simulated_conditions(cell)
-        return super().rejection(cell)
-
     def processes(self, cell: Cell) -> int:
         return self._config(cell).peers
 
@@ -332,7 +358,7 @@ class Processes(Workload):
         config = self._config(cell)
         if self.built_in:
             if shortening:
-                _shorten(config, shortening)
+                shorten(config, shortening)
             text, data = _describe(config)
             files = named_files(data)
             key = fingerprint([self._runtime, "run", text, files])
@@ -353,7 +379,7 @@ class Processes(Workload):
             # A program with an absolute path, such as the interpreter, belongs to its machine.
             files = named_files(words[os.path.isabs(words[0]) :]) + self._depends_paths
         return Trial(
-            _label(cell), key, functools.partial(run_processes, text, data, words), files, reuse=reuse
+            label_of_trial(cell), key, functools.partial(run_processes, text, data, words), files, reuse=reuse
         )
 
 
@@ -437,7 +463,7 @@ class Function(Workload):
         start = simulate if self.simulated else launch
         work = functools.partial(run_function, start, self._function, arguments, peers, cell.seed, settings)
         return Trial(
-            _label(cell), key, work, files + self._depends_paths, _import_torch, reuse, uses_torch=True
+            label_of_trial(cell), key, work, files + self._depends_paths, import_torch, reuse, uses_torch=True
         )
 
 
@@ -470,7 +496,7 @@ def read_network(settings: Settings) -> Network:
     return load_network(*map(settings.get, SIMULATOR_KEYS))
 
 
-def _label(cell: Cell) -> str:
+def label_of_trial(cell: Cell) -> str:
     tuned = "".join(f", {key.rpartition('.')[2]} {value}" for key, value in cell.tuned.items())
     return f"{cell}{tuned}, seed {cell.seed}"
 
@@ -486,11 +512,7 @@ def _arguments(
     cell: Cell, budget: Budget, shortening: Shortening | None, default_steps: Any = None
 ) -> dict[str, Any]:
     """Returns the parameters of the user's code. The parameter ``steps`` is the length of the run."""
-    arguments = {
-        key.removeprefix(PARAMETER): value
-        for key, value in cell.settings().items()
-        if key.startswith(PARAMETER)
-    }
+    arguments = cell.parameters()
     if budget.steps:
         arguments["steps"] = budget.steps
     if shortening and (shortening.steps or shortening.divisor > 1):
@@ -501,7 +523,7 @@ def _arguments(
     return arguments
 
 
-def _shorten(config: TrialConfig, shortening: Shortening) -> None:
+def shorten(config: TrialConfig, shortening: Shortening) -> None:
     config.hold_out(shortening.validation)
     config.steps = shortening.apply(config.steps)
     config.epochs /= shortening.divisor
@@ -537,6 +559,6 @@ def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: in
     return max(exact_steps + rounds * local_steps, shortest)
 
 
-def _import_torch() -> None:
+def import_torch() -> None:
     import_generators()
     prepare_to_fork()

@@ -1,0 +1,16 @@
+// The config of a run with a PyTorch task, as the bindings pass it to each other.
+#pragma once
+
+#include "python/binding.h"
+#include "runtime/config/run_config.h"
+
+namespace gossamer {
+
+struct TaskConfig {
+  RunConfig run;
+};
+
+// bind_task() calls it.
+void bind_task_plan(nb::module_& module);
+
+}  // namespace gossamer

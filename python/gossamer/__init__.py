@@ -20,7 +20,14 @@ from ._experiments.simulate import simulate
 from ._experiments.task import Task
 from ._runtime import signals as _signals  # noqa: F401 (a peer's forkserver workers rely on importing _signals)
 from ._runtime import torch_ports as _torch_ports
-from ._runtime.errors import ConfigError, Error, PeerLostError, QueueFullError, SourceLostError
+from ._runtime.errors import (
+    ConfigError,
+    Error,
+    FinishedJobError,
+    PeerLostError,
+    QueueFullError,
+    SourceLostError,
+)
 
 if TYPE_CHECKING:
     from . import plot
@@ -43,6 +50,7 @@ __all__ = [
     "ConfigError",
     "DealtSampler",
     "Error",
+    "FinishedJobError",
     "Gossip",
     "GossipDataParallel",
     "Links",

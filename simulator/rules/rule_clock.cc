@@ -37,6 +37,7 @@ Result<std::unique_ptr<RuleClock>> RuleClock::create(const RunConfig& run, const
   GOSSAMER_TRY_ASSIGN(const std::unique_ptr<Topology> topology, make_topology(run.topology));
   const std::size_t peers = topology->peer_count();
   GOSSAMER_TRY(validate(network, FaultPlan(), peers));
+  if (run.check_memory) GOSSAMER_TRY(check_edge_memory(peers, topology->properties().degree.value_or(1)));
 
   std::unique_ptr<RuleClock> result(new RuleClock(as_plain_gossip(run), network));
   RunConfig& plain = result->run_;
@@ -44,6 +45,7 @@ Result<std::unique_ptr<RuleClock>> RuleClock::create(const RunConfig& run, const
   const Layout model = Layout::flat(parameters);
   const BufferPlan buffers(plain, *topology, model);
   const std::size_t chunk_bytes = buffers.chunks(0).front().layout.size() * sizeof(float);
+  if (buffers.chunks(0).size() > 1) result->piece_bytes_ = chunk_bytes;
   StepClockSetup setup = plan_clock(plain, *topology, buffers, chunk_bytes, run.seeds.network);
   setup.on_step = std::bind_front(&RuleClock::time_step, result.get());
   result->clock_ = StepClock::create(result->network_, plain.trainer, std::move(setup));
@@ -62,17 +64,29 @@ Result<> RuleClock::exchange(std::span<const std::int64_t> senders, std::span<co
   const auto is_peer = [this](std::int64_t rank) {
     return rank >= 0 && std::cmp_less(rank, run_.topology.peers);
   };
+  // The chunks of a step advance independently, but a rule waits for the whole message.
+  const auto is_long = [this](std::int64_t size) { return std::cmp_greater(size, piece_bytes_); };
+  const bool has_pieces = std::ranges::any_of(bytes, is_long);
+  if (!payloads_.empty() && (has_pieces || has_pieces_)) flush();
+  has_pieces_ = has_pieces;
   ++phase_;
   for (std::size_t i = 0; i < senders.size(); ++i) {
-    if (!is_peer(senders[i]) || !is_peer(receivers[i]) || senders[i] == receivers[i])
-      return fail(Errc::invalid_argument, "a message must join two peers of the run");
-    payloads_.push_back({.from = static_cast<PeerId>(senders[i]),
-                         .to = static_cast<PeerId>(receivers[i]),
-                         .sent_in = phase_,
-                         .used_in = phase_,
-                         .bytes = static_cast<std::size_t>(bytes[i])});
+    if (!is_peer(senders[i]) || !is_peer(receivers[i]) || senders[i] == receivers[i] || bytes[i] < 0)
+      return fail(Errc::invalid_argument, "a message must join two peers of the run, and have a size");
+    add_message(static_cast<PeerId>(senders[i]), static_cast<PeerId>(receivers[i]),
+                static_cast<std::size_t>(bytes[i]));
   }
   return {};
+}
+
+void RuleClock::add_message(PeerId from, PeerId to, std::size_t bytes) {
+  std::uint32_t chunk = 0;
+  do {
+    const std::size_t piece = std::min(bytes, piece_bytes_);
+    payloads_.push_back(
+        {.from = from, .to = to, .chunk = chunk++, .sent_in = phase_, .used_in = phase_, .bytes = piece});
+    bytes -= piece;
+  } while (bytes > 0);
 }
 
 void RuleClock::end_step(bool is_marked) {

@@ -9,6 +9,7 @@
 #include <cstddef>
 #include <cstdint>
 #include <deque>
+#include <limits>
 #include <memory>
 #include <span>
 #include <string>
@@ -55,17 +56,20 @@ class RuleClock {
   RuleClock(RunConfig run, NetworkOptions network);
 
   bool is_open() const { return computes_ || !payloads_.empty(); }
+  void add_message(PeerId from, PeerId to, std::size_t bytes);
   void flush();
   void time_step(PeerId peer, std::uint64_t steps);
 
   RunConfig run_;
   const NetworkOptions network_;
   std::unique_ptr<StepClock> clock_;
+  std::size_t piece_bytes_ = std::numeric_limits<std::size_t>::max();  // a longer message is divided
   std::uint64_t added_steps_ = 0;
   std::deque<Mark> marks_;
 
   // The next step of the StepClock.
   bool computes_ = false;
+  bool has_pieces_ = false;
   std::uint32_t phase_ = 0;
   std::vector<SentPayload> payloads_;
 };

@@ -237,7 +237,11 @@ class Peer:
         return by_peer
 
     def _call(self, procedure: Callable[..., None], *values: Tensor) -> None:
-        self._axis.across(lambda *stacked: procedure(*stacked) or (), *values)
+        def call(*stacked: Tensor) -> list[Tensor]:
+            procedure(*stacked)
+            return []
+
+        self._axis.across(call, *values)
 
     def _send(self, send: Callable[..., list[Tensor]], values: list[Tensor], *arguments: Tensor) -> Any:
         """Calls ``send`` with the parts of the message, and the stacked ``arguments``."""

@@ -82,7 +82,7 @@ class Recorder:
     def add_losses(self, losses: Tensor, samples: Floats, step: int) -> None:
         """Takes the losses of a gradient. Raises Error if training has diverged."""
         values = losses.cpu().double().numpy()
-        self._require_finite(numpy.isfinite(values), "the loss", step)
+        self._require_finite(values, "the loss", step)
         self._losses.append(values)
         self._samples += samples
 
@@ -108,7 +108,7 @@ class Recorder:
             return None
 
         sketches = self._sketch(step)
-        self._require_finite(numpy.isfinite(sketches).all(axis=1), "the model", step)
+        self._require_finite(sketches, "the model", step)
         values = {name: value.cpu().double().numpy() for name, value in metrics.items()}
         epochs = (each / self._task.steps_per_epoch for each in (step, self._last_record_step))
         models = None
@@ -140,8 +140,8 @@ class Recorder:
         total: Floats = numpy.sum(sketches, axis=0)
         return total.reshape(len(self._ranks), -1)
 
-    def _require_finite(self, is_finite: NDArray[numpy.bool_], what: str, step: int) -> None:
-        is_fine = is_finite | self._excluded
+    def _require_finite(self, values: Floats, what: str, step: int) -> None:
+        is_fine = numpy.isfinite(values).reshape(len(values), -1).all(axis=1) | self._excluded
         if not is_fine.all():
             raise _diverged(
                 f"{what} of peer {self._ranks[int(is_fine.argmin())]} is not finite in step {step}"

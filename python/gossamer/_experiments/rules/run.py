@@ -87,17 +87,21 @@ class RuleRun:
     ) -> dict[int, Any]:
         """Returns the rule's values by rank, as do the next two methods."""
         ranks = range(self._run.peers)
-        with self._open_report(config, directory, _SIMULATED_IN_LOCKSTEP, _SIMULATED) as (task, report):
+        with open_stacked(self._task, config, ranks) as task:
             clock = RuleClock.create(config, network, task.model.size)
-            links = LockstepLinks(clock, len(ranks), task.model.device, report, on_progress)
-            try:
-                return dict(enumerate(self._train(task, config, ranks, links)))
-            except Error:
-                links.flush()
-                raise
+            with self._open_report(task, config, directory, _SIMULATED_IN_LOCKSTEP, _SIMULATED) as report:
+                links = LockstepLinks(clock, len(ranks), task.model.device, report, on_progress)
+                try:
+                    return dict(enumerate(self._train(task, config, ranks, links)))
+                except Error:
+                    links.flush()
+                    raise
 
     def simulate_on_engine(self, config: TaskConfig, simulate: Start, directory: Path) -> dict[int, Any]:
-        with self._open_report(config, directory, _SIMULATED, _SIMULATED) as (_, report):
+        with (
+            open_stacked(self._task, config, range(self._run.peers)) as task,
+            self._open_report(task, config, directory, _SIMULATED, _SIMULATED) as report,
+        ):
             # Unlike an object, a closure is not copied for each peer.
             return self._run_each(simulate, directory, lambda: self._run_peer(config, report.add_measured))
 
@@ -111,10 +115,15 @@ class RuleRun:
                 return self._run_each(functools.partial(launch, out=carrier_out), directory, train)
             finally:
                 if any(spool.iterdir()):
-                    where = _transport_of(carrier_out), socket.gethostname()
-                    with self._open_report(config, directory, *where) as (_, report):
-                        for part in _read_all(spool):
-                            report.add_measured(part)
+                    self._report_spool(config, directory, spool, _transport_of(carrier_out))
+
+    def _report_spool(self, config: TaskConfig, directory: Path, spool: Path, transport: str) -> None:
+        with (
+            open_stacked(self._task, config, range(self._run.peers)) as task,
+            self._open_report(task, config, directory, transport, socket.gethostname()) as report,
+        ):
+            for part in _read_all(spool):
+                report.add_measured(part)
 
     def _run_each(self, start: Start, directory: Path, train: Callable[[], Any]) -> dict[int, Any]:
         given = read_yaml(str(directory / _CONFIG_FILE))
@@ -147,12 +156,11 @@ class RuleRun:
 
     @contextlib.contextmanager
     def _open_report(
-        self, config: TaskConfig, directory: Path, transport: str, host: str
-    ) -> Iterator[tuple[StackedTask, Report]]:
-        with open_stacked(self._task, config, range(self._run.peers)) as task:
-            files = RuleReport.open(config, str(directory), task.model.size, transport, host)
-            with contextlib.closing(files):
-                yield task, Report(files, directory, task, RulePlan(config, task.steps), self._name)
+        self, task: StackedTask, config: TaskConfig, directory: Path, transport: str, host: str
+    ) -> Iterator[Report]:
+        files = RuleReport.open(config, str(directory), task.model.size, transport, host)
+        with contextlib.closing(files):
+            yield Report(files, directory, task, RulePlan(config, task.steps), self._name)
 
 
 @contextlib.contextmanager

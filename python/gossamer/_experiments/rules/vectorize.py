@@ -34,7 +34,7 @@ _ALTERNATIVES = {
     "dynamic shape": "instead of a boolean index or nonzero(), use torch.where() or topk()",
     "have storage": "use PyTorch's functions instead of NumPy's, numpy() or tolist()",
     "functorch transform": "instead of backward(), use peer.gradient() or torch.func.grad()",
-    "atching rule": "use other operations",
+    "batching rule": "use other operations",
     "vmap": "use other operations",
 }
 
@@ -82,7 +82,7 @@ def _explain(error: Exception) -> NoReturn:
     cause = f"{type(error).__name__}: {error}"
     if isinstance(error, RuntimeError):
         for words, alternative in _ALTERNATIVES.items():
-            if words in str(error):
+            if words in str(error).lower():
                 raise ConfigError(
                     f"torch.vmap cannot run the rule for all peers at once; {alternative}, or else "
                     f"{USE_FUNCTION}\n{cause}"

@@ -665,18 +665,14 @@ Result<> Worker::save_checkpoint(const std::string& path, std::uint32_t keep) {
   const std::string directory = directory_->resolve(path);
   GOSSAMER_TRY_ASSIGN(const bool is_new, directory_->prepare_manual_save(directory, keep));
   if (is_new && identity_->has_other_run(directory)) {
-    if (!options_.overwrite) {
-      directory_->cancel_manual_save();
-      keep_weights_on_abort();
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("{0} has checkpoints of another run, which saving there would remove; to continue "
-                      "that run, call resume(\"{0}\") before the first step; to begin a new one, choose "
-                      "another directory, or replace them with force=True",
-                      directory));
-    }
-    if (connection_->is_root())
-      env_.log.warn("starting over as requested; replacing the checkpoints of another run in {}", directory);
+    directory_->cancel_manual_save();
+    keep_weights_on_abort();
+    return fail(
+        Errc::invalid_argument,
+        fmt::format("{0} has checkpoints of another run, which saving there would remove; to continue "
+                    "that run, call resume(\"{0}\") before the first step; to begin a new one, choose "
+                    "another directory, or remove this one",
+                    directory));
   }
   GOSSAMER_TRY(check_model());
   if (has_pending_state() || connection_->in_dry_run()) {

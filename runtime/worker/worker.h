@@ -348,7 +348,7 @@ class Worker {
   // Calls check_model() first, and so may rejoin. A peer that has pending state or is in a dry run returns
   // success without saving.
   //
-  // Errors: invalid_argument if the directory has checkpoints of another run, unless `overwrite` is set.
+  // Errors: invalid_argument if the directory has checkpoints of another run.
   Result<> save_checkpoint(const std::string& directory, std::uint32_t keep);
   // Requests a final checkpoint, after which between_steps() returns false. With fixed membership all peers
   // then stop, and in an elastic run only this one. Safe in signal handlers, on any thread and during any

@@ -502,7 +502,8 @@ def test_job_whose_processes_have_exited_cleanly_changes_no_file(front_end):
         def peer():
             script = Script(epochs, **options)
             model = Model(script)
-            front_end(script, model, {"checkpoint_dir": "job"} if front_end is with_accelerate else {})
+            settings = {"checkpoint_dir": "job", "out": None}  # launch() refuses an `out` with results
+            front_end(script, model, settings if front_end is with_accelerate else {})
             if export_fails:
                 raise OSError("the disk is full")
             return len(model.batches)

@@ -38,6 +38,10 @@ class ConfigError(Error, ValueError):
     code = ErrorCode.INVALID_ARGUMENT
 
 
+class FinishedJobError(ConfigError):
+    """A job that has finished was started again without more steps. It has changed no file."""
+
+
 class PeerLostError(Error):
     """Another peer failed or timed out, so this peer cannot continue."""
 
@@ -59,7 +63,7 @@ class QueueFullError(Error):
 # After these errors, a peer remains part of the run.
 RECOVERABLE = ConfigError, QueueFullError, SourceLostError
 
-for _class in Error, ConfigError, PeerLostError, QueueFullError, SourceLostError:
+for _class in Error, ConfigError, FinishedJobError, PeerLostError, QueueFullError, SourceLostError:
     _class.__module__ = "gossamer"  # tracebacks show the name under which scripts catch it
 
 _TYPES: dict[ErrorCode, type[Error]] = {

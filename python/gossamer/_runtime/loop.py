@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from .._core import ErrorCode, StateSource, exit_code
 from . import clean_exit, rng
-from .errors import ConfigError, Error, PeerLostError
+from .errors import ConfigError, Error, FinishedJobError, PeerLostError
 from .peer import StrPath, WorkerHandle, logger
 from .signals import Place, StopSignalHandler
 
@@ -338,7 +338,7 @@ class ExplicitLoop:
 
         Raises:
             SystemExit: This is the last loop of a script whose job had already finished.
-            ConfigError: The same in a notebook, a function of ``launch()``, a framework or a script with
+            FinishedJobError: The same in a notebook, a function of ``launch()``, a framework or a script with
                 several jobs.
         """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
@@ -368,7 +368,7 @@ class ExplicitLoop:
             or self._framework_directory
             or clean_exit.program() is not clean_exit.Program.SCRIPT
         ):
-            raise ConfigError(message)
+            raise FinishedJobError(message)
         if is_first:
             logger.warning("gossamer: the script ends at its last loop, because %s", message)
         raise SystemExit(0)
@@ -382,7 +382,10 @@ class ExplicitLoop:
             f'resume("{self._checkpointer.directory}") before the loop'
         )
         if has_other_jobs:
-            remedies += ", or let the script skip the jobs that have finished, which have a model.safetensors"
+            remedies += (
+                ", and to skip the jobs that have finished, put each one and its export into `with "
+                "contextlib.suppress(gossamer.FinishedJobError):`"
+            )
         return clean_exit.describe_finished_job(self._output_dir, result, remedies)
 
     def confirm_iteration(self) -> bool:

@@ -26,12 +26,10 @@ from .magnitudes import StateMagnitudes
 from .model_state import ModelState
 from .optimizer_state import OptimizerStates, state_checksums
 from .rank_state import RankFile, is_loader
-from .registered import RegisteredObjects
-from .registered import Stateful as Stateful
+from .registered import RegisteredObjects, Stateful
 from .replica import ModelReplica
 from .size import state_bytes
 from .snapshot import KeptState
-from .stored_form import MODEL_FILE_DTYPES as MODEL_FILE_DTYPES
 from .stored_form import Entry, StoredForm, drop_incomplete, drop_replica, rejecting_foreign
 from .tensor_state import TensorState
 from .unregistered import UnregisteredObjects

@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import numpy
@@ -126,6 +127,15 @@ def test_finished_script_with_several_jobs_fails_instead_of_overwriting_or_skipp
         assert exports() == [5] * 4
 
 
+def test_script_that_skips_its_finished_jobs_runs_the_added_ones():
+    imports, loop, body = FOLDS.strip().split("\n", 2)
+    skipping = "    with contextlib.suppress(gossamer.FinishedJobError):"
+    script = "\n".join([f"{imports}, contextlib", loop, skipping, textwrap.indent(body, "    ")])
+    for folds in 2, 3, 4:
+        status, log = job(folds, script=script)
+        assert status == 0 and exports() == [5] * 2 * folds, log
+
+
 def test_notebook_gets_an_error_when_its_cell_runs_again():
     cell = """
 import numpy, gossamer
@@ -137,7 +147,7 @@ print("exported")
 """
     done = subprocess.run([sys.executable, "-c", 2 * cell], capture_output=True, text=True)
     assert done.stdout.count("exported") == 1
-    assert f"ConfigError: the job in {Path.cwd()}/out has already finished" in done.stderr
+    assert f"FinishedJobError: the job in {Path.cwd()}/out has already finished" in done.stderr
 
 
 def save_in_plain_loop(steps, **settings):
@@ -149,15 +159,16 @@ def save_in_plain_loop(steps, **settings):
     session.finish(model)
 
 
-def test_save_removes_the_checkpoints_of_another_run_only_with_force():
+def test_save_never_removes_the_checkpoints_of_another_run():
     launch(save_in_plain_loop, 2, 20, out=None)
     before = files()
     with pytest.raises(gossamer.ConfigError, match="saved has checkpoints of another run"):
         launch(save_in_plain_loop, 2, 3, out="out", checkpoint={"keep": 1})
     assert files().items() >= before.items()
     assert weights_in("out") == {f"model-{rank}-step-3.safetensors": 3 for rank in range(2)}
-    launch(save_in_plain_loop, 2, 3, out=None, force=True, checkpoint={"keep": 1})
-    assert [path.name for path in Path("saved").glob("[0-9]*")] == ["3"]
+    with pytest.raises(gossamer.ConfigError, match="saved has checkpoints of another run"):
+        launch(save_in_plain_loop, 2, 3, out=None, force=True, checkpoint={"keep": 1})
+    assert files().items() >= before.items()
 
 
 def weights_in(directory):

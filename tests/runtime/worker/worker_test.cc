@@ -90,8 +90,7 @@ class WorkerTest : public testing::Test {
           *config,
           {.session = {.rank = rank, .rendezvous = fmt::format("127.0.0.1:{}", port.number), .hub = hub},
            .layout = Layout::flat(size_),
-           .reporter = {.out = output_dir_},
-           .overwrite = overwrites_},
+           .reporter = {.out = output_dir_}},
           clock, log);
       Worker& worker = *created.value();
       Result<> status = worker.join();
@@ -122,8 +121,9 @@ class WorkerTest : public testing::Test {
   }
 
   // Saves three peers at step 7 into `saved_`, and their weights 9 steps later into `continued_`.
+  // Removes any earlier run.
   void save(const std::string& yaml) {
-    overwrites_ = true;
+    for (const char* disk : {"shared", "0", "1", "2"}) std::filesystem::remove_all(dir_ / disk);
     must_run(yaml, 3, [&](Worker& worker, Script& script) -> Result<> {
       GOSSAMER_TRY(script.train(worker, 7));
       script.bf16 = std::array<std::uint16_t, 3>{0x3f80, 0x4000, 0x40c0}[script.rank];  // 1, 2, 6
@@ -135,7 +135,6 @@ class WorkerTest : public testing::Test {
       continued_[script.rank] = script.weights;
       return {};
     });
-    overwrites_ = false;
   }
 
   // With a learning rate of 0, stale algorithm state would move the model away from the average.
@@ -164,7 +163,6 @@ class WorkerTest : public testing::Test {
   const test::TempDir dir_;
   std::size_t size_ = 8;
   bool local_disks_ = false;
-  bool overwrites_ = false;
   std::string output_dir_;
   std::array<Script, 3> saved_;
   std::array<std::vector<float>, 3> continued_;
@@ -178,7 +176,7 @@ const std::string kElastic = "algorithm: d-psgd\nmembership: {mode: elastic}\n";
 
 TEST_F(WorkerTest, ResumesBitwise) {
   for (const std::string& yaml : {kChoco, kDiloco, kChoco + "overlap: delayed"}) {
-    save(yaml);  // replaces the previous checkpoint of the same step
+    save(yaml);
     must_run(yaml, 3, [&](Worker& worker, Script& script) -> Result<> {
       GOSSAMER_TRY_ASSIGN(const StateSource source, worker.checkpoints().resume(root(script)));
       EXPECT_EQ(source, StateSource::exact);
@@ -260,7 +258,7 @@ TEST_F(WorkerTest, IdentitySurvivesRestartsAndRejectsForeignDisk) {
     for (const char* disk : {"0", "1", "2", "other"}) std::filesystem::remove_all(dir_ / disk);
     save(yaml);
     std::filesystem::rename(dir_ / "2", dir_ / "other");
-    save(yaml);  // a new run, which replaces the first on two of the disks
+    save(yaml);  // a new run
     const std::string identity = run_on("2");
     EXPECT_NE(identity, run_on("other"));
     must_run(yaml, 3, resume);

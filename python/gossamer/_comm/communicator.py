@@ -264,7 +264,7 @@ class Communicator:
             _copy_segments(self._model, self._slice)
         # The processes of a node abort and save independently.
         if self.node and gathers and not self.peer.aborting:
-            self.node.gather_slices(self.flat.segments, after_barrier)
+            self.node.gather_model(self.flat.segments, after_barrier)
         self.flat.write()
 
     @contextlib.contextmanager

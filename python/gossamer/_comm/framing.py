@@ -26,6 +26,7 @@ _LARGE_TENSOR_BYTES = 64 << 10
 # That of PyTorch's allocator. The rounding of some kernels depends on it.
 _ALIGNMENT = 64
 _LENGTH_BYTES = 8
+_DLPACK_TYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int64}
 _LINE_END = re.compile(b"\n")  # JSON escapes any other line break
 
 
@@ -37,13 +38,12 @@ def frame(line: bytes, tensors: Mapping[str, Tensor]) -> list[Any]:
     pieces: list[Any] = []
     table, size = {}, 0
     for name, tensor in tensors.items():
-        data = as_bytes(tensor).cpu()
-        length = data.numel()
+        length = tensor.nbytes
         if length >= _LARGE_TENSOR_BYTES and size % _ALIGNMENT:
             pieces.append(bytes(-size % _ALIGNMENT))
             size += len(pieces[-1])
         if length:
-            pieces.append(to_dlpack(data))  # unlike numpy(), it leaves the tensor's storage resizable
+            pieces.append(_memory_of(tensor))
             table[name] = {"data_offsets": (size, size + length)}
             size += length
     if not table:
@@ -52,6 +52,14 @@ def frame(line: bytes, tensors: Mapping[str, Tensor]) -> list[Any]:
     if size >= _LARGE_TENSOR_BYTES:
         text += b" " * (-(len(line) + 1 + _LENGTH_BYTES + len(text)) % _ALIGNMENT)
     return [b"%b\n%b%b" % (line, len(text).to_bytes(_LENGTH_BYTES, "little"), text), *pieces]
+
+
+def _memory_of(tensor: Tensor) -> Any:
+    """Returns a DLPack capsule. Unlike ``numpy()``, that leaves the tensor's storage resizable."""
+    # In small messages, the operators of as_bytes() would take much of the time.
+    if tensor.dtype in _DLPACK_TYPES and tensor.is_cpu and tensor.is_contiguous() and not tensor.is_neg():
+        return to_dlpack(tensor)
+    return to_dlpack(as_bytes(tensor.resolve_neg()).cpu())
 
 
 def first_line(message: Message) -> bytes:
@@ -102,11 +110,9 @@ class FramedTensors:
     def read(self, name: str) -> Tensor:
         """Returns the bytes of a tensor."""
         first, last = self._ranges[name]
-        data = self._bytes[first:last]
-        if (
-            last - first < _LARGE_TENSOR_BYTES
-            or isinstance(self._message, bytes)
-            or data.data_ptr() % _ALIGNMENT
-        ):
-            return data.clone()
-        return torch.from_numpy(self._message[first:last])
+        is_large = last - first >= _LARGE_TENSOR_BYTES
+        if is_large and isinstance(self._message, numpy.ndarray):
+            data = torch.from_numpy(self._message[first:last])
+            if data.data_ptr() % _ALIGNMENT == 0:
+                return data
+        return self._bytes.narrow_copy(0, first, last - first)

@@ -31,6 +31,7 @@ _MAPPINGS: dict[str, Any] = {
 _DTYPES = {str(value): value for value in vars(torch).values() if isinstance(value, torch.dtype)}
 # A view of plain bytes with one of these types lacks a quantizer, which crashes PyTorch.
 _QUANTIZED = {torch.qint8, torch.quint8, torch.qint32, torch.quint4x2, torch.quint2x4}
+_CPU = torch.device("cpu")
 _SPARSE_LAYOUTS = {str(layout): layout for layout in (torch.sparse_coo, torch.sparse_csr, torch.sparse_csc)}
 
 
@@ -190,8 +191,7 @@ class Decoder:
             case None | bool() | int() | float() | str():
                 return node
             case ["tensor", str(name), dtype, list(shape), origin]:
-                device = devices.get(origin, torch.device("cpu"))
-                return self._tensor(name, _DTYPES[dtype], torch.Size(shape), device)
+                return self._tensor(name, _DTYPES[dtype], torch.Size(shape), devices.get(origin, _CPU))
             case ["sparse", layout, parts]:
                 indices, values, shape = self._value(parts, devices)
                 return _sparse_tensor(indices, values, torch.Size(shape), _SPARSE_LAYOUTS[layout])
@@ -219,11 +219,11 @@ class Decoder:
                     {self._value(key, devices): self._value(value, devices) for key, value in items}
                 )
             case [kind, list(items)] if kind in _SEQUENCES:
-                return _SEQUENCES[kind](self._value(item, devices) for item in items)
+                return _SEQUENCES[kind]([self._value(item, devices) for item in items])
         raise ValueError(f"unknown entry {node!r:.80}")
 
     def _tensor(self, name: str, dtype: torch.dtype, shape: torch.Size, device: torch.device) -> Tensor:
-        if dtype in _QUANTIZED or any(length < 0 for length in shape):
+        if dtype in _QUANTIZED or min(shape, default=0) < 0:
             raise ValueError(f"tensor '{name}' has an invalid type or shape")
         if 0 in shape:
             return torch.empty(shape, dtype=dtype, device=device)
@@ -232,7 +232,8 @@ class Decoder:
         self._used_names.add(name)
         data = self._read(name)
         if data is not None:
-            return from_bytes(data, dtype, shape).to(device)
+            tensor = from_bytes(data, dtype, shape)
+            return tensor if device is _CPU and data.is_cpu else tensor.to(device)
         if device.type == "cpu":
             check_announced_size(math.prod(shape) * dtype.itemsize, f"tensor '{name}'")
         return torch.zeros(shape, dtype=dtype, device=device)

@@ -42,7 +42,7 @@ def mixed_value(seed):
         "small": [draw(3).to(torch.int8), draw(), draw(0, 2), draw(5) > 0],
         "large": [draw(LARGE + 1), draw(2 * LARGE + 1).bfloat16(), draw(LARGE, dtype=torch.float64)],
         "views": [draw(200, 100).T, draw(LARGE + 3)[3:], draw(1).expand(LARGE), draw(4 * LARGE) > 0],
-        "conjugate": draw(LARGE, dtype=torch.complex64).conj(),
+        "lazy": [draw(LARGE, dtype=torch.complex64).conj(), draw(1, dtype=torch.complex64).conj().imag],
         "arrays": [
             draw(LARGE).numpy(),
             draw(LARGE).numpy()[::-1],
@@ -207,3 +207,20 @@ def test_tensors_must_divide_their_message(offsets):
     assert message.count(b"[4,8]") == 1
     with raises("corrupt", kind=MalformedError):
         loads(message.replace(b"[4,8]", offsets))
+
+
+@pytest.mark.long
+def test_large_values_pass_between_nodes():
+    def run():
+        node = gossamer.node_group(2)
+        with gossamer.join(torch.nn.Linear(8, 8), None, "custom", "complete", node_group=node) as gossip:
+            own = mixed_value(gossip.rank)
+            assert_equal(gossip.all_gather(own), [mixed_value(rank) for rank in range(4)])
+            assert_equal(gossip.broadcast(own, 3), mixed_value(3))
+            other = 1 - gossip.rank // 2
+            assert_equal(gossip.exchange(own, [other])[other], mixed_value((gossip.rank + 2) % 4))
+            value = torch.full((LARGE,), float(gossip.rank))
+            assert (gossip.all_reduce(value) == 1.5).all() and (value == gossip.rank).all()
+        torch.distributed.destroy_process_group()
+
+    gossamer.launch(run, 4)

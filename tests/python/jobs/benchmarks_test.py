@@ -24,6 +24,13 @@ def test_exchange(capsys):
     assert "1.00 x Gossamer" in output and "Gloo all-reduce" in output
 
 
+@pytest.mark.long
+def test_messages(capsys):
+    with pytest.raises(SystemExit):  # its status depends on the times
+        run_script("messages.py", "--elements=20000", "--repeats=1")
+    assert capsys.readouterr().out.count("()` |") == 5
+
+
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")  # so short a run may have a rate of zero
 def test_frozen_peer(capsys):
     run_script("frozen_peer.py", "--peers=3", "--step-time=0.005", "--stop-at=60", "--seconds=0.1")

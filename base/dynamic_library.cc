@@ -1,6 +1,8 @@
 #include "base/dynamic_library.h"
 
 #include <dlfcn.h>
+#include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <link.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -9,7 +11,10 @@
 #include <cerrno>
 #include <csignal>
 #include <cstdlib>
+#include <cstring>
+#include <fstream>
 #include <mutex>
+#include <optional>
 #include <sstream>
 #include <system_error>
 
@@ -60,22 +65,58 @@ std::vector<std::string> with_conda_paths(const std::vector<std::string>& candid
   return all;
 }
 
-// Like dlopen(), but LD_LIBRARY_PATH also takes precedence over an RPATH. Programs from a conda environment
-// have one, which would hide the UCX or libfabric that a cluster's module has selected.
-void* open_library(const std::string& name) {
-  constexpr int kFlags = RTLD_NOW | RTLD_LOCAL;
+constexpr int kLoadFlags = RTLD_NOW | RTLD_LOCAL;
+
+// The loader's search passes over such files, because one path may serve several architectures.
+bool is_for_another_machine(const std::filesystem::path& file) {
+  Dl_info own{};
+  ElfW(Ehdr) header{};
+  std::ifstream(file, std::ios::binary).read(reinterpret_cast<char*>(&header), sizeof(header));
+  if (std::memcmp(header.e_ident, ELFMAG, SELFMAG) != 0 || ::dladdr(&loader_mutex, &own) == 0) return false;
+  const auto& expected = *static_cast<const ElfW(Ehdr)*>(own.dli_fbase);
+  return header.e_ident[EI_CLASS] != expected.e_ident[EI_CLASS] || header.e_machine != expected.e_machine;
+}
+
+// Returns the file that LD_LIBRARY_PATH selects for `candidate`, unless the process has a copy already.
+std::optional<std::filesystem::path> selected_file(const std::string& candidate) {
   const char* const search_path = ::secure_getenv("LD_LIBRARY_PATH");
-  if (search_path != nullptr && is_library_name(name)) {
-    if (void* const loaded = ::dlopen(name.c_str(), kFlags | RTLD_NOLOAD)) return loaded;
-    std::istringstream directories(search_path);
-    for (std::string directory; std::getline(directories, directory, ':');) {
-      const std::string file = directory + "/" + name;
-      if (std::error_code error; directory.empty() || !std::filesystem::exists(file, error)) continue;
-      if (void* const handle = ::dlopen(file.c_str(), kFlags)) return handle;
-      break;  // the loader's own search skips a file for another architecture, and reports a damaged one
-    }
+  if (search_path == nullptr || !is_library_name(candidate)) return std::nullopt;
+  if (::dlopen(candidate.c_str(), kLoadFlags | RTLD_NOLOAD) != nullptr) return std::nullopt;
+  std::istringstream directories(search_path);
+  for (std::string directory; std::getline(directories, directory, ':');) {
+    const std::filesystem::path file = std::filesystem::path(directory) / candidate;
+    std::error_code error;
+    if (!directory.empty() && std::filesystem::exists(file, error) && !is_for_another_machine(file))
+      return file;
   }
-  return ::dlopen(name.c_str(), kFlags);
+  return std::nullopt;
+}
+
+// Programs from a conda environment have an RPATH, which the loader searches before LD_LIBRARY_PATH, also for
+// the dependencies of `file`. It would hide the library that a cluster's module has selected, or combine it
+// with the parts of another version. The loader reuses a library that is loaded, so the parts come first.
+Result<void*> open_selected(const std::filesystem::path& file, const std::vector<std::string>& parts) {
+  std::vector<std::filesystem::path> own_parts;
+  for (const std::string& name : parts)
+    if (std::error_code error; std::filesystem::exists(file.parent_path() / name, error))
+      own_parts.push_back(file.parent_path() / name);
+  // A part that calls a later one loads here only if it binds lazily. If not, it comes with that later one.
+  for (const std::filesystem::path& part : own_parts) ::dlopen(part.c_str(), RTLD_LAZY | RTLD_LOCAL);
+
+  const std::vector<std::string> preload(own_parts.begin(), own_parts.end());
+  void* const handle = ::dlopen(file.c_str(), kLoadFlags);
+  std::string problem = handle == nullptr ? ::dlerror() : "";
+  for (const std::filesystem::path& part : own_parts) {
+    void* const used = ::dlopen(part.filename().c_str(), RTLD_LAZY | RTLD_NOLOAD);
+    if (used == nullptr || used == ::dlopen(part.c_str(), RTLD_LAZY | RTLD_NOLOAD)) continue;
+    problem += fmt::format(
+        "{}the loader has taken {} from another installation; remove that one, or put {} into LD_PRELOAD",
+        problem.empty() ? "" : "; ", part.filename().string(), fmt::join(preload, ":"));
+    break;
+  }
+  if (problem.empty()) return handle;
+  return fail(Errc::unsupported,
+              fmt::format("LD_LIBRARY_PATH selects {}, but it cannot be loaded: {}", file.string(), problem));
 }
 
 }  // namespace
@@ -87,7 +128,7 @@ bool DynamicLibrary::is_rejected_in_child(const std::string& candidate, Predicat
     // A lock that another thread held during the fork could deadlock the child.
     ::signal(SIGALRM, SIG_DFL);
     ::alarm(30);
-    void* const handle = open_library(candidate);
+    void* const handle = ::dlopen(candidate.c_str(), kLoadFlags);
     ::_exit(handle != nullptr && !is_suitable(DynamicLibrary(handle)) ? kRejected : 0);
   }
   int status = 0;
@@ -96,16 +137,18 @@ bool DynamicLibrary::is_rejected_in_child(const std::string& candidate, Predicat
   return WIFEXITED(status) && WEXITSTATUS(status) == kRejected;
 }
 
-Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates,
-                                            Predicate is_suitable) {
+Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& candidates, Predicate is_suitable,
+                                            const std::vector<std::string>& parts) {
   const std::lock_guard lock(loader_mutex);
   const SignalHandlerGuard guard;
   std::string error;
   const std::vector<std::string> all = with_conda_paths(candidates);
   for (const std::string& candidate : all) {
+    if (const auto file = selected_file(candidate))
+      return open_selected(*file, parts).map([](void* handle) { return DynamicLibrary(handle); });
     if (is_suitable != nullptr && candidate != all.back() && is_rejected_in_child(candidate, is_suitable))
       continue;
-    if (void* handle = open_library(candidate)) return DynamicLibrary(handle);
+    if (void* handle = ::dlopen(candidate.c_str(), kLoadFlags)) return DynamicLibrary(handle);
     if (error.empty()) error = ::dlerror();
   }
   return fail(Errc::unsupported, error);

@@ -19,13 +19,18 @@ class DynamicLibrary {
   // search, which reuses a copy that is already in the process. After the last name, all names are also tried
   // in $CONDA_PREFIX/lib. Signal handlers that the library installs while loading are reverted. Thread-safe.
   //
-  // A library for which `is_suitable` returns false is skipped unless it is the last one, so the caller still
-  // checks the result. The predicate runs in a child process, because two versions of a library cannot share
-  // this one.
+  // The user selects a library by putting its directory on LD_LIBRARY_PATH. No other candidate then replaces
+  // it, even if it is unsuitable or cannot be loaded. `parts` names the libraries that it depends on and that
+  // must come from the same installation, in the order of loading.
   //
-  // Errors: unsupported, with the loader's message for the first candidate that it could not load.
+  // Any other library for which `is_suitable` returns false is skipped unless it is the last one, so the
+  // caller still checks the result. The predicate runs in a child process, because two versions of a library
+  // cannot share this one.
+  //
+  // Errors: unsupported, with the loader's message for the selected library, or else for the first candidate.
   static Result<DynamicLibrary> open(const std::vector<std::string>& candidates,
-                                     Predicate is_suitable = nullptr);
+                                     Predicate is_suitable = nullptr,
+                                     const std::vector<std::string>& parts = {});
 
   // Returns a function of the library or of its dependencies, or null.
   template <class Function>

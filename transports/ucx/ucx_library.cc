@@ -83,7 +83,8 @@ struct LoadedLibrary {
 };
 
 Result<LoadedLibrary> load_library() {
-  auto library = DynamicLibrary::open(library_candidates(), is_supported);
+  auto library =
+      DynamicLibrary::open(library_candidates(), is_supported, {"libucm.so.0", "libucs.so.0", "libuct.so.0"});
   if (!library)
     return fail(Errc::unsupported,
                 fmt::format("cannot load UCX ({}); {}", library.error().message, kInstallHint));

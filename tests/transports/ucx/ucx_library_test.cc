@@ -40,12 +40,16 @@ class UcxLibrary : public ::testing::Test {
   std::string install_conda() { return install(system_, "conda/lib/libucp.so.0"); }
 
   // The loader's search fails at an invalid file, so it never reaches the real library.
-  void hide_system_ucx() { fs::resize_file(install(OUTDATED_UCX, "path/libucp.so.0"), 0); }
+  void hide_system_ucx() { fs::resize_file(install_as_system(OUTDATED_UCX, "libucp.so.0"), 0); }
+  // See the RPATH in meson.build.
+  std::string install_as_system(const fs::path& source, const std::string& name) {
+    return install(source, "site/gossamer/bin/system/" + name);
+  }
 
   std::string run(const std::string& program, const std::string& module = {}) {
     const std::string command = "CONDA_PREFIX='" + (root_ / "conda").string() + "' LD_LIBRARY_PATH='" +
-                                (root_ / "path").string() + ":" + system_.parent_path().string() + "' '" +
-                                program + "'" + (module.empty() ? "" : " '" + module + "'");
+                                (root_ / "path").string() + "' '" + program + "'" +
+                                (module.empty() ? "" : " '" + module + "'");
     FILE* const pipe = ::popen(command.c_str(), "r");
     std::string output(4096, '\0');
     output.resize(std::fread(output.data(), 1, output.size(), pipe));
@@ -69,11 +73,17 @@ TEST_F(UcxLibrary, HonoursLibraryPath) {
   EXPECT_EQ(run(program_), custom);
 }
 
-TEST_F(UcxLibrary, SkipsOutdatedLibrary) {
+TEST_F(UcxLibrary, DoesNotReplaceAnOutdatedSelection) {
+  install_pypi();
   const std::string outdated = install(OUTDATED_UCX, "path/libucp.so.0");
   EXPECT_THAT(run(program_), HasSubstr(outdated + " is too old; install UCX 1.13 or newer"));
-  const std::string pypi = install_pypi();
-  EXPECT_EQ(run(program_), pypi);
+}
+
+TEST_F(UcxLibrary, ShowsWhyTheSelectionCannotBeLoaded) {
+  install_conda();
+  const std::string damaged = install(OUTDATED_UCX, "path/libucp.so.0");
+  fs::resize_file(damaged, 0);
+  EXPECT_THAT(run(program_), AllOf(HasSubstr("LD_LIBRARY_PATH selects " + damaged), HasSubstr("too short")));
 }
 
 // Tests of a host without a system library.
@@ -88,6 +98,21 @@ class UcxFallback : public UcxLibrary {
   }
 };
 
+TEST_F(UcxFallback, SkipsOutdatedLibrary) {
+  const std::string outdated = install_as_system(OUTDATED_UCX, "libucp.so.0");
+  EXPECT_THAT(run(program_), HasSubstr(outdated + " is too old; install UCX 1.13 or newer"));
+  const std::string pypi = install_pypi();
+  EXPECT_EQ(run(program_), pypi);
+}
+
+TEST_F(UcxFallback, SelectionGetsItsOwnPartsDespiteAnRpath) {
+  for (const std::string name : {"libucm.so.0", "libucs.so.0", "libuct.so.0", "libucp.so.0"}) {
+    install(system_.parent_path() / name, "path/" + name);
+    install_as_system(OUTDATED_UCX, name);
+  }
+  EXPECT_EQ(run(program_), (root_ / "path/libucp.so.0").string());
+}
+
 TEST_F(UcxFallback, PrefersCondaToPypi) {
   hide_system_ucx();
   install_pypi();
@@ -99,7 +124,9 @@ TEST_F(UcxFallback, FindsPypiRelativeToProgramOrModule) {
   hide_system_ucx();
   const std::string pypi = install_pypi();
   EXPECT_EQ(run(program_), pypi);
-  EXPECT_EQ(run(PRINT_UCX_PATH, install(PRINT_UCX_PATH_MODULE, "site/gossamer/_core.so")), pypi);
+  const std::string interpreter = install(PRINT_UCX_PATH, "bin/python");
+  fs::resize_file(install(OUTDATED_UCX, "bin/system/libucp.so.0"), 0);
+  EXPECT_EQ(run(interpreter, install(PRINT_UCX_PATH_MODULE, "site/gossamer/_core.so")), pypi);
 }
 
 TEST_F(UcxFallback, ExplainsHowToInstallMissingLibrary) {

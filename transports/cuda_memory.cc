@@ -128,6 +128,10 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
       export_range_ = library->find<ExportRange>("cuMemGetHandleForAddressRange");
     const int ordering = context.attribute(cuda::kWritesOrdering);
     flushes_ = ordering >= 0 && ordering < cuda::kOrderedForOwner;
+    // CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_FLUSH_WRITES_OPTIONS, and its bit for cuFlushGPUDirectRDMAWrites().
+    constexpr int kFlushOptions = 117, kFlushByHost = 1;
+    const int options = context.attribute(kFlushOptions);
+    can_flush_ = options > 0 && (options & kFlushByHost) != 0;
   }
 
   ~CudaMemory() override {
@@ -206,6 +210,7 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
 
   Result<> flush_remote_writes() override {
     if (!flushes_) return {};
+    if (!can_flush_) return fail(Errc::unsupported, name() + " cannot flush GPUDirect RDMA writes");
     const cuda::ContextScope scope(context_);
     return context_.check(api_.cuFlushGPUDirectRDMAWrites(cuda::kFlushCurrentContext, cuda::kFlushToOwner),
                           "flushing GPUDirect RDMA writes", Errc::io);
@@ -250,6 +255,7 @@ class CudaMemory final : public DeviceMemory, public std::enable_shared_from_thi
   const cuda::Api& api_ = context_.api();
   ExportRange* export_range_ = nullptr;  // optional
   bool flushes_ = false;
+  bool can_flush_ = false;
   std::mutex mutex_;
   std::vector<cuda::StreamHandle> idle_streams_;
   std::multimap<std::size_t, void*> staging_pool_;  // free buffers by size

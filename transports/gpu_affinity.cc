@@ -4,12 +4,15 @@
 #include <fmt/ranges.h>
 
 #include <algorithm>
+#include <cstdio>
+#include <cstdlib>
 #include <filesystem>
 #include <fstream>
 #include <map>
 #include <memory>
 #include <set>
 #include <span>
+#include <sstream>
 #include <tuple>
 #include <type_traits>
 
@@ -209,14 +212,27 @@ RdmaPorts rdma_ports(const std::filesystem::path& sysfs, const std::vector<PciDe
   return ports;
 }
 
+// An entry of UCX_NET_DEVICES may have one range of numbers, as in "mlx5_[0-7]:1".
+bool entry_names(const std::string& entry, const std::string& name) {
+  const std::size_t open = entry.find('[');
+  const std::size_t close = entry.find(']', open);
+  unsigned first = 0;
+  unsigned last = 0;
+  if (close == entry.npos || std::sscanf(&entry[open], "[%9u-%9u", &first, &last) != 2) return entry == name;
+  const std::string before = entry.substr(0, open);
+  if (!name.starts_with(before)) return false;
+  const unsigned long number = std::strtoul(&name[open], nullptr, 10);
+  return first <= number && number <= last &&
+         name == before + std::to_string(number) + entry.substr(close + 1);
+}
+
 bool is_allowed(const RdmaPort& port, const std::string& allowed) {
   if (allowed.empty() || allowed == "all") return true;
   const bool negated = allowed.starts_with('^');
-  const std::string list = ',' + allowed.substr(negated ? 1 : 0) + ',';
-  const auto lists = [&](const std::string& name) {
-    return list.find(',' + name + ',') != std::string::npos;
-  };
-  return (lists(port.name) || lists(port.adapter)) != negated;
+  std::istringstream entries(allowed.substr(negated ? 1 : 0));
+  for (std::string entry; std::getline(entries, entry, ',');)
+    if (entry_names(entry, port.name) || entry_names(entry, port.adapter)) return !negated;
+  return negated;
 }
 
 template <class Predicate>

@@ -489,7 +489,8 @@ Status cuDeviceGetUuid_v2(char* uuid, int device) { return cuDeviceGetUuid(uuid,
 Status cuDeviceTotalMem_v2(std::size_t* size, int) { return store(size, kGpuMemory); }
 // All other attributes are 0, so RDMA writes need a flush.
 Status cuDeviceGetAttribute(int* value, int attribute, int device) {
-  constexpr int kPciBus = 33;
+  constexpr int kPciBus = 33, kFlushOptions = 117;
+  if (attribute == kFlushOptions) return store(value, std::getenv("FAKE_CUDA_CANNOT_FLUSH") ? 0 : 1);
   if (attribute == kPciBus) return store(value, kFirstBus + physical_index(device));
   return store(value, attribute == cuda::kCapabilityMajor ? 9 : 0);
 }

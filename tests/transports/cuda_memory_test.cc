@@ -136,6 +136,17 @@ TEST(FakeCuda, FlushesRemoteWrites) {
   EXPECT_EQ(fake_cuda::counters().flushes, before + 1);
 }
 
+TEST(FakeCuda, DoesNotRequestAnUnsupportedFlush) {
+  ::setenv("FAKE_CUDA_CANNOT_FLUSH", "1", 1);
+  const auto device = make_cuda_memory({.driver = fake_cuda::driver()}).value();
+  ::unsetenv("FAKE_CUDA_CANNOT_FLUSH");
+  const auto before = fake_cuda::counters().flushes;
+  const auto flushed = device->flush_remote_writes();
+  ASSERT_FALSE(flushed);
+  EXPECT_EQ(flushed.error().code, Errc::unsupported);
+  EXPECT_EQ(fake_cuda::counters().flushes, before);
+}
+
 TEST(NoCuda, ReportsCauseAndRemedy) {
   const auto none = make_cuda_memory({.driver = "libcuda_that_is_nowhere.so"});
   ASSERT_FALSE(none);

@@ -174,7 +174,8 @@ TEST_F(Adapters, DgxUsesOneRailPerGpu) {
   EXPECT_THAT(choose(0).ports, IsEmpty());
   use_dgx();
   const char* const site = "mlx5_0:1,mlx5_3:1,mlx5_4:1,mlx5_5:1,mlx5_6:1,mlx5_9:1,mlx5_10:1,mlx5_11:1,eth0";
-  for (const char* allowed : {"", "all", "^mlx5_1:1", site})
+  for (const char* allowed :
+       {"", "all", "^mlx5_1:1", site, "mlx5_0:1,mlx5_[3-6]:1,mlx5_[9-11]", "^mlx5_[1-2]:1"})
     EXPECT_THAT(all_ports(allowed), ElementsAre("mlx5_0:1", "mlx5_3:1", "mlx5_4:1", "mlx5_5:1", "mlx5_6:1",
                                                 "mlx5_9:1", "mlx5_10:1", "mlx5_11:1"));
 }

@@ -154,6 +154,8 @@ Result<> Core::open_rail(fi_info& info, Rail& rail) {
 Result<> Core::open() {
   const fi_info* const info = &provider_.info();
   GOSSAMER_TRY_ASSIGN(waiter_, Waiter::make());
+  // From libfabric 2.5, EFA has a descriptor, but only blocking reads reset it, so it would stay readable.
+  can_wait_ = provider_.name() != "efa";
   for (const Info& rail : provider_.rails) GOSSAMER_TRY(open_rail(*rail, rails_.emplace_back()));
   if (can_wait_) {
     for (const Rail& rail : rails_) GOSSAMER_TRY(waiter_.watch(rail.queue_fd));

@@ -278,7 +278,7 @@ Result<> Core::probe_device(const std::vector<Lane>& resources) {
 
 // An adapter may register device memory that it cannot reach. UCX would serve a write within this process
 // without the adapter, so the test uses a context that has no other transports.
-Result<> Core::check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const {
+Result<> Core::check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) {
   std::set<std::string> transports;
   std::set<std::string> adapters;
   for (const Lane& resource : resources) {
@@ -288,6 +288,7 @@ Result<> Core::check_device_writes(const std::vector<Lane>& resources, const Dom
     adapters.insert(resource.device);
   }
   if (adapters.empty()) return {};  // only CUDA IPC is direct, which does not work within one process
+  adapters_write_device_ = true;
 
   UcxOptions options = options_;
   options.tls = fmt::format("{},cuda_copy", fmt::join(transports, ","));

@@ -276,7 +276,7 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   Result<> create_context(const ucp_config_t* config);
   Result<> check_devices(const std::vector<Lane>& resources) const;
   Result<> probe_device(const std::vector<Lane>& resources);
-  Result<> check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains) const;
+  Result<> check_device_writes(const std::vector<Lane>& resources, const DomainKeys& domains);
   Result<> write_test_pattern();
   Result<> write_to_self(const RegionState& region, std::size_t size);
   Result<> open_worker();
@@ -358,13 +358,14 @@ class Core : public CoreState<Endpoint, RegionState, UcxOptions> {
   int worker_fd_ = -1;  // owned by the worker
   long blocked_sleep_ns_ = 0;
   bool shared_memory_ = false;
-  bool old_protocols_ = false;  // see RouteFacts
-  bool uses_rdma_ = false;      // the context has an RDMA transport
-  bool must_poll_ = false;      // a lane has no event descriptor
-  bool sends_inline_ = false;   // UCX can complete small messages immediately
-  bool loopback_only_ = false;  // its addresses are valid on this host only
-  std::string tls_;             // the effective UCX_TLS
-  std::string devices_;         // the effective UCX_NET_DEVICES
+  bool old_protocols_ = false;          // see RouteFacts
+  bool adapters_write_device_ = false;  // otherwise, only CUDA IPC writes directly to device memory
+  bool uses_rdma_ = false;              // the context has an RDMA transport
+  bool must_poll_ = false;              // a lane has no event descriptor
+  bool sends_inline_ = false;           // UCX can complete small messages immediately
+  bool loopback_only_ = false;          // its addresses are valid on this host only
+  std::string tls_;                     // the effective UCX_TLS
+  std::string devices_;                 // the effective UCX_NET_DEVICES
   // A small device region, if UCX can access device memory. Its key is part of the fabric's address, so that
   // a peer knows on connecting which of its lanes can write to this device.
   std::shared_ptr<RegionState> probe_;

@@ -333,7 +333,9 @@ ucs_status_t Core::receive_written(const Header& header, std::span<const std::by
     shadow = region->shadow.get();
     if (shadow == nullptr) return reject(header, param);
   }
-  if (!finish_write(*region, shadow, header.offset, header.size)) return reject(header, param);
+  // A write through CUDA IPC is a copy between GPUs. It needs no flush, which some GPUs do not support.
+  const bool is_visible = shadow == nullptr && !adapters_write_device_;
+  if (!is_visible && !finish_write(*region, shadow, header.offset, header.size)) return reject(header, param);
   deliver(notification, header.size);
   return UCS_OK;
 }

@@ -137,9 +137,9 @@ class Efa : public ::testing::Test {
     EXPECT_EQ(first_difference({sink->memory().data, kSize}, 1), kSize);
     EXPECT_TRUE(wait_until({&sender, &receiver}, [&] { return !sender.events.completions.empty(); }));
     EXPECT_LE(efa.messages, 3u) << "two hellos and the notification";
-    EXPECT_THAT(
-        sender.fabric->description(),
-        ::testing::HasSubstr(efa.has_wait_descriptor ? "waits on the provider's descriptor" : "polls"));
+    const bool waits = efa.has_wait_descriptor && efa.provider != "efa";  // EFA's would stay readable
+    EXPECT_THAT(sender.fabric->description(),
+                ::testing::HasSubstr(waits ? "waits on the provider's descriptor" : "polls"));
     EXPECT_TRUE(efa.registers_whole_pages);
     return describe(sender.fabric->routes().at(0));
   }
@@ -230,6 +230,7 @@ TEST_F(Efa, StagesIfTheProbeDoesNotArrive) {
 }
 
 TEST_F(Efa, PollsQueueWithoutDescriptor) {
+  efa.provider = "cxi";
   efa.has_wait_descriptor = false;
   EXPECT_THAT(transfer(DevicePath::direct), ::testing::EndsWith("directly from device memory"));
 }

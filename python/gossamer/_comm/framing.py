@@ -63,7 +63,7 @@ def _memory_of(tensor: Tensor) -> Any:
 
 
 def first_line(message: Message) -> bytes:
-    view = memoryview(message)
+    view = memoryview(message) if isinstance(message, bytes) else message.data
     end = _LINE_END.search(view)
     return bytes(view[: end.start() if end else None])
 

@@ -115,7 +115,9 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     is_array = isinstance(value, numpy.ndarray) and not isinstance(value, numpy.ma.MaskedArray)
     if is_array and value.dtype.kind in "biufc":
         # Even a contiguous array may have strides that PyTorch rejects, in its dimensions of length 1.
-        array: Any = numpy.ndarray(value.shape, value.dtype, numpy.require(value, requirements="CWA"))
+        array: Any = numpy.ndarray(
+            value.shape, value.dtype, numpy.require(value, requirements=["C", "W", "A"])
+        )
         return ["ndarray", encode(torch.from_numpy(array), path, tensors)]
     if isinstance(value, bytes):
         return ["bytes", base64.b64encode(value).decode()]

@@ -14,7 +14,8 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not FAKE_GPUS, reason="needs t
 BENCHMARK = Path(__file__).parents[3] / "benchmarks/gpu_host_time.py"
 
 
-@pytest.mark.parametrize("sharded", [False, pytest.param(True, marks=pytest.mark.long)])
+@pytest.mark.long
+@pytest.mark.parametrize("sharded", [False, True])
 def test_wait_for_the_steps_own_kernels_is_found(sharded):
     def run():
         clip = gossamer.Gossip.clip_grad_norm_

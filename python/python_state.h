@@ -112,6 +112,12 @@ class PythonState final : public TrainingState {
     return state;
   }
 
+  Result<std::uint64_t> saved_bytes() override {
+    std::uint64_t bytes = 0;
+    GOSSAMER_TRY(call_python([&] { bytes = nb::cast<std::uint64_t>(provider_.attr("saved_bytes")()); }));
+    return bytes;
+  }
+
   void release() override {
     const nb::gil_scoped_acquire acquire;
     exported_.clear();

@@ -157,11 +157,15 @@ Result<> CheckpointSaver::save_if_due() {
   // All peers must decide exactly once per step, however often their loops reach the boundary.
   if (decided_step_ == life_.steps()) return {};
   decided_step_ = life_.steps();
+  GOSSAMER_TRY(space_.check(directory_.keep()));
   propose_requested_stop();
   GOSSAMER_TRY_ASSIGN(const bool due,
                       coordinator_->should_checkpoint(progress_.step(), progress_.has_reached_total()));
   if (!due) return {};
-  return save_automatic();
+  const Time began = env_.clock.now();
+  GOSSAMER_TRY(save_automatic());
+  if (has_unsaved_steps()) return {};  // the cut was given up
+  return coordinator_->end_stall(began);
 }
 
 Result<> CheckpointSaver::save_automatic() {

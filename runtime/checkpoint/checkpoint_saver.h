@@ -14,6 +14,7 @@
 #include <optional>
 #include <string>
 
+#include "runtime/checkpoint/checkpoint_space.h"
 #include "runtime/checkpoint/coordinator.h"
 #include "runtime/checkpoint/member_list_writer.h"
 #include "runtime/coordination/worker_env.h"
@@ -49,6 +50,7 @@ class CheckpointSaver final : public Protocol {
   // These require attached().
   CheckpointCoordinator& coordinator() const { return *coordinator_; }
   MemberListWriter& member_list() const { return *member_list_; }
+  CheckpointSpace& space() { return space_; }
 
   // Call when training starts or resumes. Starts the checkpoint interval, and the time of the metrics, at the
   // current step.
@@ -67,7 +69,7 @@ class CheckpointSaver final : public Protocol {
   void propose_requested_stop();
 
   // Call at every step boundary. Saves if the peers agree that an automatic or final checkpoint is due.
-  // Errors: diverged. REQUIRES: checkpoints are enabled.
+  // Errors: diverged; io if no checkpoint fits. REQUIRES: checkpoints are enabled.
   Result<> save_if_due();
   // Collective. Saves an automatic checkpoint now. Errors: diverged.
   Result<> save_automatic();
@@ -126,6 +128,7 @@ class CheckpointSaver final : public Protocol {
   const CheckpointDirectory& directory_;
   const RunIdentity& identity_;
 
+  CheckpointSpace space_{env_, life_, connection_, model_};
   std::unique_ptr<CheckpointCoordinator> coordinator_;
   std::unique_ptr<MemberListWriter> member_list_;
   std::uint64_t saved_step_ = 0;    // of the last checkpoint in the claimed directory, or of the start

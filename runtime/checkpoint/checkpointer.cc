@@ -35,7 +35,8 @@ Checkpointer::Checkpointer(WorkerEnv env, bool overwrite, const LifeCycle& life,
 Result<> Checkpointer::claim(const std::string& directory) {
   if (directory_.resolve(directory) == directory_.path()) return {};
   GOSSAMER_TRY(directory_.claim(directory));
-  return identity_.share_directory();
+  GOSSAMER_TRY(identity_.share_directory());
+  return saver_.space().survey(directory_.path(), identity_.job_id());
 }
 
 const std::string& Checkpointer::directory() const { return directory_.path(); }

@@ -5,7 +5,9 @@
 #include <algorithm>
 #include <thread>
 
+#include "base/input_limits.h"
 #include "base/message.h"
+#include "base/text.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/storage/identity.h"
 #include "runtime/storage/member_list.h"
@@ -16,6 +18,7 @@ namespace {
 
 constexpr std::uint8_t kSave = PeerStatus::kSave;
 constexpr std::uint8_t kStop = PeerStatus::kStop;
+constexpr std::string_view kStallTopic = "checkpoint-stall";
 
 // Returns the messages of all processes of the node, by local rank.
 template <class Message>
@@ -134,6 +137,7 @@ Result<> CheckpointCoordinator::stop_alone() {
 
 Result<> CheckpointCoordinator::poll() {
   GOSSAMER_TRY(committer_.poll());
+  GOSSAMER_TRY(receive_stalls());
   // An aggregator that has finished still runs the checkpoint timer for the peers that are training.
   if (!elastic_ && safepoints_.has_finished_loop() && take_interval()) safepoints_.request(kSave);
   GOSSAMER_TRY(safepoints_.poll());
@@ -226,10 +230,42 @@ bool CheckpointCoordinator::is_idle_aggregator() const {
   return session_.group().aggregator() == session_.group().rank() && !committer_.busy();
 }
 
+Result<> CheckpointCoordinator::end_stall(Time began) {
+  if (!schedule_.automatic || stop_.has_final_checkpoint()) return {};
+  GOSSAMER_TRY(node_.barrier());  // the slowest process holds up the others
+  interval_start_ = clock_.now();
+  const auto stall = std::chrono::ceil<std::chrono::milliseconds>(interval_start_ - began);
+  if (!node_.is_leader() || !interval_.record(session_.group().rank(), stall)) return {};
+  wire::CheckpointStall message;
+  message.set_milliseconds(static_cast<std::uint64_t>(stall.count()));
+  return session_.group().send(kAllPeers, kStallTopic, message.SerializeAsString());
+}
+
+Result<> CheckpointCoordinator::receive_stalls() {
+  constexpr std::uint64_t kStallMaxMs = 86'400'000;  // keeps the interval from overflowing
+  Group& group = session_.group();
+  for (const auto& [sender, bytes] : group.receive(kStallTopic)) {
+    const auto message = parse_message<wire::CheckpointStall>(bytes);
+    if (!message)
+      return fail(Errc::corrupt, fmt::format("peer {} sent a malformed checkpoint stall", sender));
+    // A stranger's claim must not keep this machine from saving.
+    if (sender == group.rank() || has_foreign_members()) continue;
+    interval_.record(sender, std::chrono::milliseconds(std::min(message->milliseconds(), kStallMaxMs)));
+  }
+  if (elastic_) interval_.keep_only([&](PeerId peer) { return static_cast<bool>(group.member(peer)); });
+
+  const Duration interval = interval_.get();
+  if (interval < logged_interval_ * 5 / 4 && interval > logged_interval_ * 4 / 5) return {};
+  if (std::exchange(logged_interval_, interval) != interval && group.aggregator() == group.rank())
+    log_.info("saving every {} from now on, so that checkpoints stall training for at most 2 % of the time",
+              format_duration(seconds(interval)));
+  return {};
+}
+
 // Whether this peer should initiate a checkpoint, because its time has come. If so, restarts the interval.
 bool CheckpointCoordinator::take_interval() {
   if (framework_saves() || schedule_.every == Duration::zero() ||
-      clock_.now() - interval_start_ < schedule_.every || !is_idle_aggregator())
+      clock_.now() - interval_start_ < interval_.get() || !is_idle_aggregator())
     return false;
   interval_start_ = clock_.now();
   return true;
@@ -266,10 +302,11 @@ bool CheckpointCoordinator::is_save_overdue(std::uint64_t step) const {
     const Duration default_interval = CheckpointOptions().every;
     return saved_alone_ || elapsed >= default_interval;
   }
-  if (schedule_.every <= Duration::zero()) return false;
-  if (saved_alone_) return elapsed >= schedule_.every;
-  const Duration grace_period = std::max(schedule_.every, stall_);
-  return elapsed >= schedule_.every + grace_period;
+  const Duration every = interval_.get();
+  if (every <= Duration::zero()) return false;
+  if (saved_alone_) return elapsed >= every;
+  const Duration grace_period = std::max(every, stall_);
+  return elapsed >= every + grace_period;
 }
 
 // Abandons a commit that blocks the next checkpoint, because a peer has frozen before confirming its file.

@@ -29,6 +29,7 @@
 
 #include <functional>
 
+#include "runtime/checkpoint/checkpoint_interval.h"
 #include "runtime/checkpoint/committer.h"
 #include "runtime/config/run_config.h"
 #include "runtime/coordination/safepoint_driver.h"
@@ -85,6 +86,9 @@ class CheckpointCoordinator {
   // status(). Node-collective, and all peers must call it for a common checkpoint.
   // Errors: invalid_argument if synchronous peers are at different steps.
   Result<> save(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write);
+  // Call after an automatic checkpoint, with the time at which this process began to work on it. Adapts the
+  // interval. Node-collective.
+  Result<> end_stall(Time began);
   // Saves this peer's state without communication, after a failure. `kind` describes the checkpoint in the
   // log. Returns whether a checkpoint of that state is committed.
   bool save_emergency(const std::string& root, std::uint32_t keep, Manifest manifest, const WriteState& write,
@@ -121,6 +125,7 @@ class CheckpointCoordinator {
  private:
   // The schedule.
   bool is_idle_aggregator() const;
+  Result<> receive_stalls();
   bool take_interval();
   bool ends_step_interval(std::uint64_t step);
   bool is_save_overdue(std::uint64_t step) const;
@@ -171,6 +176,8 @@ class CheckpointCoordinator {
   // The schedule.
   std::uint64_t first_step_ = 0;
   std::uint64_t highest_step_ = 0;  // the highest step for which a decision has been made
+  CheckpointInterval interval_{schedule_};
+  Duration logged_interval_ = schedule_.every;
   Time interval_start_;
 
   // The last checkpoint, or else the start of training.

@@ -2,8 +2,10 @@
 checkpoint_proto = custom_target(input: 'checkpoint.proto', kwargs: compile_proto)
 checkpoint_sources = files(
   'checkpoint_directory.cc',
+  'checkpoint_interval.cc',
   'checkpoint_loader.cc',
   'checkpoint_saver.cc',
+  'checkpoint_space.cc',
   'checkpointer.cc',
   'committer.cc',
   'coordinator.cc',

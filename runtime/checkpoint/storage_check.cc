@@ -6,6 +6,7 @@
 #include <random>
 
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/storage/disk.h"
 #include "runtime/storage/state_file.h"
 
 namespace gossamer {
@@ -23,8 +24,7 @@ Result<> save_trial_checkpoint(const std::string& root) {
 
 Result<> try_storage(const std::string& directory) {
   std::error_code ignored;
-  std::filesystem::path place = std::filesystem::absolute(directory, ignored);
-  while (place.has_relative_path() && !std::filesystem::exists(place, ignored)) place = place.parent_path();
+  std::filesystem::path place = closest_existing(directory);
   std::random_device random;
   place /= fmt::format(".gossamer-trial-{:08x}{:08x}", random(), random());
   // One level down, so that the remains of a killed process do not look like the checkpoints of a run.

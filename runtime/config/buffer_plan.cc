@@ -587,6 +587,41 @@ std::vector<std::size_t> BufferPlan::temporaries() const {
   return all;
 }
 
+// The size of one copy of the model in the engine.
+std::size_t BufferPlan::snapshot_bytes() const {
+  std::size_t bytes = 0;
+  for (const std::vector<Bucket>& bucket : chunks_)
+    for (const Bucket& chunk : bucket)
+      for (const Tensor& tensor : chunk.layout.tensors()) {
+        const bool stays_bf16 = tensor.bf16 && !asynchronous_;
+        const std::size_t element_bytes = stays_bf16 ? 2 : sizeof(float);
+        bytes += tensor.count * element_bytes;
+      }
+  const FragmentSchedule fragments = fragment_schedule(options_);
+  return fragments.shares_snapshots() ? bytes / fragments.count : bytes;
+}
+
+// Algorithm::state_vectors does not count, because it includes vectors that matter only within a round.
+Result<std::size_t> BufferPlan::saved_bytes(PeerId rank) const {
+  const Algorithm* const algorithm = find_algorithm(options_.algorithm);
+  if (!algorithm) return fail(Errc::not_found, "unknown algorithm '" + options_.algorithm + "'");
+  if (topology_.peer_count() == 1) return 0;
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_));
+  double vectors = 0;
+  // A graph that does not repeat may never use most of its edges.
+  if (algorithm->graph_state_vectors && topology_.period() > 0)
+    vectors +=
+        algorithm->graph_state_vectors(mixer_setup(options_, rank, topology_, *codec, chunks_[0][0].layout));
+  if (algorithm->own_outer_optimizer || options_.outer.active())
+    vectors += options_.outer.momentum != 0 ? 2 : 1;
+  // If every step exchanges the whole model, a delayed result is always waiting to be applied.
+  const bool has_result = options_.overlap == Overlap::delayed &&
+                          options_.synchronization.mode == Synchronization::sync &&
+                          options_.synchronization.local_steps == 1 && fragment_schedule(options_).count == 1;
+  return static_cast<std::size_t>(vectors * static_cast<double>(model_bytes_)) +
+         (has_result ? snapshot_bytes() : 0);
+}
+
 Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
   const Algorithm* const algorithm = find_algorithm(options_.algorithm);
   if (!algorithm) return fail(Errc::not_found, "unknown algorithm '" + options_.algorithm + "'");
@@ -612,17 +647,6 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     snapshots = max_open_rounds(options_);
   if (damps_updates(options_) && !options_.mixing.lookahead) ++snapshots;
 
-  std::size_t snapshot_bytes = 0;
-  for (const std::vector<Bucket>& bucket : chunks_)
-    for (const Bucket& chunk : bucket)
-      for (const Tensor& tensor : chunk.layout.tensors()) {
-        const bool stays_bf16 = tensor.bf16 && !asynchronous_;
-        const std::size_t element_bytes = stays_bf16 ? 2 : sizeof(float);
-        snapshot_bytes += tensor.count * element_bytes;
-      }
-  if (const FragmentSchedule fragments = fragment_schedule(options_); fragments.shares_snapshots())
-    snapshot_bytes /= fragments.count;
-
   const BufferLimits limit = limits(payload_size(*algorithm, *codec));
   std::size_t payloads = 0;
   if (topology_.peer_count() > 1)
@@ -641,7 +665,7 @@ Result<MemoryEstimate> BufferPlan::estimate(std::optional<PeerId> rank) const {
     if (has_bf16(chunks_) && !only_payloads_) elements += std::min(in_flight, chunk_count_) * largest;
   }
   return MemoryEstimate{.state = static_cast<std::size_t>(state * static_cast<double>(model_bytes_)),
-                        .snapshots = snapshots * snapshot_bytes,
+                        .snapshots = snapshots * snapshot_bytes(),
                         .buffers = payloads * limit.payload_size + elements * sizeof(float),
                         .host_state = options_.outer.offload ? outer * model_bytes_ : 0};
 }

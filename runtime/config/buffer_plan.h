@@ -1,7 +1,7 @@
 // Decides how the model is split into chunks, and how many buffers their exchange may use.
 //
 // A peer receives payloads in preallocated buffers, which together should fit into a budget (`buffer_mib`).
-// A model that is too large for it is streamed, a few chunks at a time. docs/concepts/memory.md has
+// A model that is too large for it is streamed, a few chunks at a time. docs/guides/large-models.md has
 // measurements.
 //
 //   bucket     consecutive tensors that are exchanged together; the whole model unless overlap is layerwise
@@ -98,6 +98,9 @@ class BufferPlan {
   // Estimates the memory use of `rank`, by default the peer with the most senders. Fails if the algorithm or
   // codec is invalid.
   Result<MemoryEstimate> estimate(std::optional<PeerId> rank = {}) const;
+  // The bytes that the algorithm of a run with fixed membership adds to the checkpoints of `rank`, once the
+  // exact start has ended. Counts only what is certain to be saved. Errors: as for estimate().
+  Result<std::size_t> saved_bytes(PeerId rank) const;
 
   // Whether the engine mixes the published vector in place; see EngineSetup::trainer_waits.
   bool in_place() const;
@@ -124,6 +127,7 @@ class BufferPlan {
 
   std::optional<LargeChunks> plan_large_chunks(std::size_t sampled_ranks) const;
   bool holds_only_payloads(const Layout& model) const;
+  std::size_t snapshot_bytes() const;
   std::size_t chunk_growth() const;
   std::size_t average_budget(std::size_t scale) const;
   void widen_for_averages(BufferLimits& limits) const;

@@ -47,6 +47,15 @@ class TrainingState {
   // for a rejoining peer, which receives model() separately. Device tensors require SessionOptions::device.
   virtual Result<StateDict> save(bool with_parameters) = 0;
   virtual void release() {}
+  // Returns the bytes that save(true) would return now. It may leave out small parts, but never
+  // overestimates.
+  virtual Result<std::uint64_t> saved_bytes() {
+    GOSSAMER_TRY_ASSIGN(const StateDict state, save(/*with_parameters=*/true));
+    std::uint64_t bytes = state.metadata.size();
+    for (const StateTensor& tensor : state.tensors) bytes += tensor.bytes.size();
+    release();
+    return bytes;
+  }
   // False while the state is inconsistent, such as in the middle of an optimizer step.
   virtual bool can_save() const { return true; }
   // Validates and copies `state`, whose tensors are read-only host memory in no particular order. Unless

@@ -397,25 +397,17 @@ def test_data_network_failure():
 
 
 def test_full_disk_on_one_host():
-    """Training continues despite incomplete checkpoints, and checkpointing recovers once space is freed."""
+    """A resumed job trains on despite incomplete checkpoints, and saves again once space is freed."""
     full, remote = cluster().directory / "full", cluster().hosts[2]
     full.mkdir()
-    remote.run("mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", full)
-    remote.run("sh", "-c", f"head -c 1M /dev/zero > {full}/filler; truncate -s -50K {full}/filler")
+    remote.run("mount", "-t", "tmpfs", "-o", "size=2m", "tmpfs", full)
+    settings = "--set=trainer.hidden=[128]", "--set=checkpoint.every=10 steps"
+    run = GOSSAMER, "run", "--hosts", "n1:2,n3:2", "run.yaml", "--out", "full/run", *settings
+    wait_for(start(*run, "--set=trainer.steps=10", GOSSAMER_SSH=ssh().command))
+    remote.run("sh", "-c", f"head -c 2M /dev/zero > {full}/filler; truncate -s -50K {full}/filler")
     process = start(
-        GOSSAMER,
-        "run",
-        "--hosts",
-        "n1:2,n3:2",
-        "run.yaml",
-        "--out",
-        "full/run",
-        "--set",
-        "trainer.hidden=[128]",
-        "--set",
-        "trainer.steps=9999",
-        "--set",
-        "checkpoint.every=10 steps",
+        *run,
+        "--set=trainer.steps=9999",
         GOSSAMER_SSH=ssh().command,
         GOSSAMER_TRAINER_MIN_STEP_TIME="20ms",
     )
@@ -425,9 +417,9 @@ def test_full_disk_on_one_host():
         assert process.poll() is None, output
     assert "the disk is full" in output, output
     left = [name for name in remote.run("ls", f"{full}/run/checkpoints").split() if name.isdigit()]
-    assert len(left) <= 2, f"incomplete checkpoints were not deleted: {left}"
+    assert "10" in left and len(left) <= 3, f"incomplete checkpoints were not deleted: {left}"
     remote.run("rm", f"{full}/filler")
-    wait_until(lambda: list(full.glob("run/checkpoints/*/manifest.json")), "a complete checkpoint")
+    wait_until(lambda: len(list(full.glob("run/checkpoints/*/manifest.json"))) > 1, "another checkpoint")
     signal_launcher("full/run", "INT")
     wait_for(process, 130)
 

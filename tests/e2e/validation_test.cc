@@ -166,7 +166,8 @@ TEST_P(FullDisk, PrioritizesResultAndLeavesNoPartialFiles) {
   if (::unshare(CLONE_NEWNS) != 0 || ::mount("none", "/", nullptr, MS_REC | MS_PRIVATE, nullptr) != 0 ||
       ::mount("tmpfs", disk.c_str(), "tmpfs", 0, size) != 0)
     GTEST_SKIP() << "needs permission to mount a tmpfs (root)";
-  const ProcessResult run = gossamer(digits("d-psgd", disk + "/out", {"trainer.epochs=2"}), scratch);
+  const ProcessResult run =
+      gossamer(digits("d-psgd", disk + "/out", {"trainer.epochs=2", "checkpoint.every=never"}), scratch);
   EXPECT_EQ(run.code, code) << run.err;
   EXPECT_NE(run.err.find("the disk is full"), std::string::npos) << run.err;
   EXPECT_EQ(std::filesystem::exists(disk + "/out/model.safetensors"), code == 0);

@@ -2,6 +2,7 @@
 protocols_test = executable('protocols_test',
   'async_all_reduce_test.cc',
   'checkpoint_commit_test.cc',
+  'checkpoint_interval_test.cc',
   'cut_test.cc',
   'message_count_test.cc',
   'norm_exchange_test.cc',

@@ -79,6 +79,12 @@ Result<> AlgorithmState::save(Vector model, double lr, const StateWriter& to) {
   return {};
 }
 
+Result<std::size_t> AlgorithmState::saved_bytes(PeerId rank) const {
+  const auto turn = peers_.exclude_background();
+  if (peers_.is_elastic()) return 0;
+  return data_.mixers().buffers().saved_bytes(rank);
+}
+
 Result<bool> AlgorithmState::settle(Vector model, double lr, Time deadline) {
   const auto turn = peers_.exclude_background();
   GOSSAMER_TRY(check_call("settle()", model));

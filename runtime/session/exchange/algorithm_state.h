@@ -71,6 +71,8 @@ class AlgorithmState {
   // resumed run is bitwise identical to an uninterrupted one. A peer of an elastic run writes only its outer
   // momentum, and does not communicate.
   Result<> save(Vector model, double lr, const StateWriter& to);
+  // A lower bound on what save() writes on peer `rank` after the exact start. Not collective.
+  Result<std::size_t> saved_bytes(PeerId rank) const;
   // The first half of save() for an asynchronous algorithm with fixed membership. Neither half is collective,
   // so the caller can give up on a slow peer, and both may change the model. Completes this peer's exchanges,
   // or returns false if they last beyond `deadline`.

@@ -1,7 +1,6 @@
 # Trains on eight nodes over InfiniBand. Submit it with train.sbatch.
 algorithm: d-psgd
 topology: {file: topology.yaml}
-checkpoint: {every: 10 min}
 # The built-in trainer. Remove this section to use the config with a PyTorch script.
 trainer:
   task: mlp

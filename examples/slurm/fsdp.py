@@ -1,7 +1,8 @@
 """Shards a Transformer over the GPUs of each node with FSDP2, and gossips between the nodes.
 
 Submit it with fsdp.sbatch, or with elastic.sbatch to replace failed nodes. It also runs without GPUs. The
-task, adding one to each token, needs no dataset.
+task, adding one to each token, needs no dataset. The default model has only 151M parameters, and each process
+trains on 256 tokens per step, so its step times say little about those of a large job.
 """
 
 import argparse

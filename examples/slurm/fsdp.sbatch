@@ -1,6 +1,6 @@
 #!/bin/bash
 # Checks the fabric, then trains on eight nodes with eight GPUs each. Submit it from the repository root:
-#   sbatch --nodelist='n[1-8]' examples/slurm/fsdp.sbatch [ARGUMENTS OF fsdp.py...]
+#   sbatch examples/slurm/fsdp.sbatch [ARGUMENTS OF fsdp.py...]
 #SBATCH --job-name=gossamer-fsdp
 #SBATCH --nodes=8 --ntasks-per-node=8
 # Unlike --gpus-per-task, this lets each task see all GPUs of its node, which NCCL needs for NVLink.
@@ -15,7 +15,8 @@
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.
 #SBATCH --propagate=NONE
 
-export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # some versions of srun do not inherit it
+# Some versions of srun do not inherit it.
+if [ -n "$SLURM_CPUS_PER_TASK" ]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
 # Omitting tcp makes the job fail if RDMA is unavailable, instead of running slowly. This setting selects UCX,
 # so it is left out if the environment selects another backend or a provider of libfabric, such as efa or cxi.
 case ${GOSSAMER_TRANSPORT_BACKEND:-${GOSSAMER_TRANSPORT:-auto}}$GOSSAMER_TRANSPORT_PROVIDER in

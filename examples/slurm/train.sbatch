@@ -1,7 +1,8 @@
 #!/bin/bash
 # Trains over RDMA, by default with one peer on each of eight nodes, and resumes after time limits,
 # preemption and node failures. Submit it from the repository root, with Gossamer on PATH:
-#   sbatch --nodelist='n[1-8]' examples/slurm/train.sbatch [COMMAND...]
+#   sbatch examples/slurm/train.sbatch [COMMAND...]
+# Within salloc, which holds the nodes already, start it with bash instead of sbatch.
 #SBATCH --job-name=gossamer
 #SBATCH --nodes=8 --ntasks-per-node=1
 # Launching kernels, the exchange and the data loaders each need a core, but Slurm's default is one per task.
@@ -12,7 +13,8 @@
 # RDMA pins memory, so do not inherit the login node's locked-memory limit.
 #SBATCH --propagate=NONE
 
-export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK  # some versions of srun do not inherit it
+# Some versions of srun do not inherit it.
+if [ -n "$SLURM_CPUS_PER_TASK" ]; then export SRUN_CPUS_PER_TASK=$SLURM_CPUS_PER_TASK; fi
 # Omitting tcp makes the job fail if RDMA is unavailable, instead of running slowly. This setting selects UCX,
 # so it is left out if the environment selects another backend or a provider of libfabric, such as efa or cxi.
 case ${GOSSAMER_TRANSPORT_BACKEND:-${GOSSAMER_TRANSPORT:-auto}}$GOSSAMER_TRANSPORT_PROVIDER in
@@ -29,8 +31,8 @@ GOSSAMER_STOP_REASON_FILE=$(mktemp) || exit
 export GOSSAMER_STOP_REASON_FILE
 trap 'rm -f "$messages" "$GOSSAMER_STOP_REASON_FILE"' EXIT
 
-# The topology assumes that ranks follow the order of the node list. After scancel or a preemption, tee must
-# live until the tasks have saved: their last messages would be lost, and srun kills them on a broken pipe.
+# The tasks of a node get consecutive ranks. After scancel or a preemption, tee must live until the tasks have
+# saved: their last messages would be lost, and srun kills them on a broken pipe.
 { srun --distribution=block "$@" 2>&1 >&3 | (trap '' TERM && exec tee "$messages") >&2; } 3>&1
 status=${PIPESTATUS[0]}
 # srun returns 143 if Slurm's SIGTERM has ended a task. The highest other exit code is then the cause.

@@ -1,6 +1,6 @@
 """Trains a small model, and continues where it stopped when Slurm or torchrun starts it again.
 
-Usage: sbatch examples/slurm/requeue.sbatch examples/torch/resumable.py
+Usage: sbatch examples/slurm/train.sbatch python examples/torch/resumable.py
 """
 
 import torch

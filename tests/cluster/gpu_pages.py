@@ -14,8 +14,8 @@ from page_runner import BLOCK  # noqa: E402
 RUN = {
     "README check": ("README.md", "gossamer doctor --fabric"),
     "README job": ("README.md", "train.sbatch python train.py"),
-    "built-in trainer": ("docs/guides/infiniband.md", "'n[1-8]' examples/slurm/train.sbatch"),
-    "FSDP2 job": ("docs/guides/infiniband.md", "'n[1-8]' examples/slurm/fsdp.sbatch"),
+    "built-in trainer": ("docs/guides/infiniband.md", "sbatch examples/slurm/train.sbatch"),
+    "FSDP2 job": ("docs/guides/infiniband.md", "sbatch examples/slurm/fsdp.sbatch"),
     "elastic job": ("docs/guides/infiniband.md", "sbatch examples/slurm/elastic.sbatch"),
     "start without torchrun": ("docs/guides/migrating-from-ddp.md", "gossamer.node_group()"),
     "Trainer job": ("docs/guides/frameworks.md", "train.sbatch python with_trainer.py"),
@@ -39,9 +39,9 @@ NOT_RUN = [
     ("docs/guides/large-models.md", "llama3_8b", "the model is too large; tests/titan runs a small one"),
     ("docs/guides/sites.md", "--nproc-per-node", "needs the sites of tests/network, which runs it on CPUs"),
     ("docs/reference/clusters.md", "apptainer exec --nv", "needs a container runtime"),
-    ("docs/reference/clusters.md", "gpus.yaml", "pages_test.py runs it over ssh, with the fake driver"),
-    ("docs/reference/clusters.md", "gpus-network.yaml", "likewise"),
-    ("docs/reference/clusters.md", "gpus-designed.yaml", "likewise"),
+    ("docs/guides/topology-file.md", "gpus.yaml", "pages_test.py runs it over ssh, with the fake driver"),
+    ("docs/guides/topology-file.md", "gpus-network.yaml", "likewise"),
+    ("docs/guides/topology-file.md", "gpus-designed.yaml", "likewise"),
     ("docs/reference/clusters.md", "--no-python gossamer peer", "its config trains on CPUs"),
     ("docs/reference/commands.md", "sh -c 'echo", "only prints variables"),
     ("docs/guides/frameworks.md", "--nproc-per-node 1", "needs the reader's script"),
@@ -93,5 +93,5 @@ def command(name: str) -> str:
     """Returns a shell command and the exports before it, for two hosts with two GPUs each and no RDMA."""
     line, exports = _find(name)
     line = re.sub(r"(--nodes=|--ntasks-per-node=|--gpus-per-node=|--nproc-per-node )\d+", r"\g<1>2", line)
-    line = line.partition("  #")[0].replace("n[1-8]", "n[1-2]")
+    line = line.partition("  #")[0]
     return exports.replace("=rc,", "=tcp,") + line

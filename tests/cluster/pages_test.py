@@ -12,7 +12,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
 
 import pytest
@@ -130,10 +129,19 @@ def test_ssh():
     run("ssh")
 
 
+def submit_trainer(step_time):
+    """Submits the batch script for eight peers on two hosts, and returns the job's ID."""
+    options = "--parsable", "--nodes=2", "--ntasks-per-node=4"
+    command = "sbatch", *options, "examples/slurm/train.sbatch", "gossamer", "peer", "run.yaml"
+    # The peers must notice a failure by themselves. requeue_test.py has the cases in which Slurm ends them.
+    variables = {"GOSSAMER_TRANSPORT_BACKEND": "tcp", "SLURM_KILL_BAD_EXIT": 0}
+    variables |= slurm().env | prepare() | {"GOSSAMER_TRAINER_MIN_STEP_TIME": step_time}
+    return wait_for(start(*command, **variables)).strip()
+
+
 def test_slurm():
-    job = re.search(
-        r"Submitted batch job (\d+)", run("Slurm", GOSSAMER_TRAINER_MIN_STEP_TIME=SLOW_STEP, **slurm().env)
-    )[1]
+    run("Slurm", **slurm().env)
+    job = submit_trainer(SLOW_STEP)
     out = cluster().directory / f"out/run-{job}.0"
 
     def state():
@@ -172,42 +180,8 @@ def test_slurm():
 
 
 @pytest.mark.long
-def test_requeue_exit_codes():
-    """Runs the job script with a fake srun that exits with a given status, and a fake scontrol."""
-    [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
-    with tempfile.TemporaryDirectory() as directory:
-        for name, text in (("srun", "exit $STATUS"), ("scontrol", 'echo "$@"')):
-            Path(directory, name).write_text(f"#!/bin/sh\n{text}\n")
-            Path(directory, name).chmod(0o755)
-
-        def run_script(status):
-            result = subprocess.run(
-                ["bash", "-c", script],
-                cwd=directory,
-                text=True,
-                stdout=subprocess.PIPE,
-                env={"PATH": f"{directory}:{os.environ['PATH']}", "STATUS": str(status), "SLURM_JOB_ID": "7"},
-            )
-            return result.returncode, result.stdout
-
-        for status in 0, 1, 2, 4, 9, 10, 11:  # a retry would give the same result
-            assert run_script(status) == (status, ""), status
-        for status in 5, 6, 130, 137, 138, 143:  # 138: SIGUSR1 arrived before the handler was installed
-            assert run_script(status) == (status, "requeue 7\n"), status
-        summary = Path(directory, "out", "run-7.0", "summary.json")
-        summary.parent.mkdir(parents=True)
-        summary.touch()
-        assert run_script(137) == (0, ""), "an elastic run finished despite a killed peer"
-
-
-@pytest.mark.long
 def test_scancel_does_not_requeue():
-    [script] = [text for _, text, _ in blocks("Slurm") if text.startswith("#!")]
-    (cluster().directory / "job.sh").write_text(script)
-    job = re.search(
-        r"\d+",
-        wait_for(start("sbatch", "job.sh", GOSSAMER_TRAINER_MIN_STEP_TIME="1s", **slurm().env, **prepare())),
-    )[0]
+    job = submit_trainer("1s")
     wait_until((cluster().directory / f"out/run-{job}.0/peer-7.jsonl").exists, "the peers")
     slurm().run("scancel", job)
     wait_until(
@@ -236,7 +210,7 @@ def assert_requires_rdma(command):
 @pytest.mark.long
 def test_infiniband_example():
     [[_, command, _]] = blocks("Submit a job")
-    command = command.replace("'n[1-8]'", "'n[1-2]' --nodes=2 --ntasks-per-node=4 --parsable")
+    command = command.replace("sbatch ", "sbatch --nodes=2 --ntasks-per-node=4 --parsable ", 1)
     job, log = submit(command, **WITHOUT_RDMA)
     assert "JobState=COMPLETED" in log, log
     out = cluster().directory / f"out/config-{job}.0"
@@ -282,9 +256,7 @@ def test_fsdp_example():
     script = at_any_speed((ROOT / "examples/slurm/fsdp.sbatch").read_text())
     (directory / "fsdp.sbatch").write_text(script.replace("#SBATCH --gpus-per-node=8\n", ""))
     [[_, command, _]] = blocks("Shard the model")
-    command = command.replace(
-        "'n[1-8]' examples/slurm/", "'n[1-2]' --nodes=2 --ntasks-per-node=2 --parsable "
-    )
+    command = command.replace("examples/slurm/", "--nodes=2 --ntasks-per-node=2 --parsable ")
     command = command.strip() + " --topology pair.yaml --steps 30 --width 32 --layers 1"
     assert_requires_rdma(command)
     with cluster().throttled(40):

@@ -1,4 +1,4 @@
-"""Runs the documented recipe for preemption, and the batch script of the InfiniBand guide, under Slurm."""
+"""Runs the batch scripts of the examples under Slurm, through failures, time limits and preemption."""
 
 import os
 import re
@@ -13,12 +13,28 @@ pytestmark = [pytest.mark.full, pytest.mark.timeout(900)]
 
 HOST_COUNT = 2
 EXACT_STEPS = 25  # the default
-RECIPE, SCRIPT = ROOT / "examples/slurm/requeue.sbatch", ROOT / "examples/torch/resumable.py"
+SCRIPT = ROOT / "examples/torch/resumable.py"
 BATCH_SCRIPT = ROOT / "examples/slurm/train.sbatch"
 
 
-def test_guide_shows_the_recipe():
-    assert RECIPE.read_text() in (ROOT / "docs/guides/unreliable-machines.md").read_text()
+@pytest.mark.parametrize(
+    ("statuses", "action"),
+    [((0, 1, 2, 4, 9, 10, 11), ""), ((5, 6, 130, 137, 138, 143), "requeue 7\n")],
+    ids=["a retry would give the same result", "a retry may succeed"],
+)
+def test_batch_script_requeues_by_exit_code(tmp_path, statuses, action):
+    for name, text in ("srun", "exit $STATUS"), ("scontrol", 'echo "$@"'):
+        (tmp_path / name).write_text(f"#!/bin/sh\n{text}\n")
+        (tmp_path / name).chmod(0o755)
+    for status in statuses:
+        variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "STATUS": str(status), "SLURM_JOB_ID": "7"}
+        result = subprocess.run(["bash", BATCH_SCRIPT], env=variables, text=True, stdout=subprocess.PIPE)
+        assert (result.returncode, result.stdout) == (status, action)
+
+
+def test_batch_script_runs_within_salloc():
+    output = slurm().run("salloc", "--nodes=2", "--chdir=/", "bash", str(BATCH_SCRIPT), "hostname")
+    assert sorted(output.split()) == ["n1", "n2"]
 
 
 @pytest.mark.long_except("error at the start")
@@ -109,10 +125,11 @@ def test_elastic_batch_script_restarts_only_failed_nodes(tmp_path, exit_code, at
 
 
 @pytest.mark.long
-def test_recipe_survives_time_limit_and_preemption():
+def test_batch_script_survives_time_limit_and_preemption():
     directory = cluster().directory
     log = directory / "job.log"
-    arguments = ["--parsable", "-N2", "-n2", "-o", log, "-D", directory, RECIPE, SCRIPT]
+    options = ["--parsable", "-N2", "-o", log, "-D", directory, "--export=ALL,GOSSAMER_TRANSPORT_BACKEND=tcp"]
+    arguments = [*options, BATCH_SCRIPT, sys.executable, SCRIPT]
     job = slurm().run("sbatch", *map(str, arguments)).strip()
     out = directory / f"out/resumable-{job}.0"
 

@@ -4,6 +4,8 @@
 #   micromamba create -f environment.yml     (or: conda env create -f environment.yml)
 #   micromamba activate gossamer
 #   tools/build
+#
+# On an Arm machine such as Grace, first replace linux-64 with linux-aarch64 below. tools/build does that by itself.
 name: gossamer
 channels:
   - conda-forge

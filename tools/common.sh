@@ -41,7 +41,7 @@ own_conda=$root/.conda
 
 # create_conda_environment FILE PREFIX: does nothing if PREFIX was already created from the same file.
 create_conda_environment() {
-  local file=$1 prefix=$2 manager
+  local file=$1 prefix=$2 manager packages
   if cmp -s "$file" "$prefix/created-from.yml"; then return 0; fi
   # After `conda init`, the command is a shell function, and only these variables tell scripts where it is.
   manager=$(type -P micromamba || type -P mamba || type -P conda || say "${MAMBA_EXE:-${CONDA_EXE:-}}")
@@ -49,8 +49,13 @@ create_conda_environment() {
     "Put one of them on the PATH, and retry. micromamba is a single file, and needs no root: https://mamba.readthedocs.io"
   say "conda: creating ${prefix#"$root/"} with $manager"
   rm -rf "$prefix"
+  packages=$(<"$file")
+  # The names of the compiler's packages contain the architecture.
+  if [ "$HOSTTYPE" = aarch64 ]; then packages=${packages//_linux-64/_linux-aarch64}; fi
+  mkdir -p "$root/build"
+  printf '%s\n' "$packages" >"$root/build/conda-packages.yml"
   logged "$root/build/conda.log" "creating the environment" env CONDA_OVERRIDE_GLIBC=2.28 \
-    CONDA_ALWAYS_YES=true MAMBA_ALWAYS_YES=true "$manager" env create --prefix "$prefix" --file "$file"
+    CONDA_ALWAYS_YES=true MAMBA_ALWAYS_YES=true "$manager" env create --prefix "$prefix" --file "$root/build/conda-packages.yml"
   cp "$file" "$prefix/created-from.yml"
 }
 

@@ -45,6 +45,7 @@ class TestToolchain:
 
     MANAGER = """
     echo "$*" >>calls
+    cp "$6" requested
     mkdir -p "$4/etc/conda/activate.d" "$4/bin"
     touch "$4/bin/python"
     echo 'export CXX=conda-c++$UNSET_VARIABLE' >"$4/etc/conda/activate.d/compiler.sh"
@@ -66,10 +67,10 @@ class TestToolchain:
         path.write_text(f"#!/bin/sh\n{text}\n")
         path.chmod(0o755)
 
-    def choose(self):
+    def choose(self, **variables):
         """Returns the compiler, or the error."""
         script = 'set -euo pipefail; . tools/common.sh; use_toolchain >/dev/null; echo "${CXX:-system}"'
-        environment = {"PATH": str(self.root / "bin")}
+        environment = {"PATH": str(self.root / "bin"), **variables}
         result = subprocess.run(
             ["bash", "-c", script], cwd=self.root, env=environment, capture_output=True, text=True
         )
@@ -87,6 +88,13 @@ class TestToolchain:
         (self.root / "environment.yml").write_text("dependencies: [zlib]")
         self.choose()
         assert (self.root / "calls").read_text().count("env create") == 2
+
+    @pytest.mark.parametrize(("machine", "package"), [("x86_64", "linux-64"), ("aarch64", "linux-aarch64")])
+    def test_requests_the_compiler_of_the_machine(self, machine, package):
+        self.write_script("bin/micromamba", self.MANAGER)
+        (self.root / "environment.yml").write_text("dependencies: [gxx_linux-64=12]")
+        self.choose(HOSTTYPE=machine)
+        assert (self.root / "requested").read_text() == f"dependencies: [gxx_{package}=12]\n"
 
     def test_keeps_the_toolchain_of_an_existing_environment(self):
         self.write_script("bin/conda", self.MANAGER)

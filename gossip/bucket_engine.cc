@@ -220,6 +220,7 @@ OpenRound& BucketEngine::open_round(double learning_rate) {
                 .learning_rate = learning_rate,
                 .slot = free_slots_.back(),
                 .view = views_.current().number};
+  for (const PeerId sender : inbox_.senders(next_round_)) note_sender(sender, next_round_);
   ++next_round_;
   free_slots_.pop_back();
   round.opened = clock_.now();
@@ -387,6 +388,17 @@ void BucketEngine::take(const Request& request) {
   requested_ = std::max(requested_, std::optional(request.round));
 }
 
+// A schedule that never repeats has no lasting neighbours, so only the senders of the latest round are kept.
+void BucketEngine::note_sender(PeerId sender, Round round) {
+  std::map<PeerId, Round>& last_from = stats_.last_from;
+  if (!async_ && !last_from.empty() && views_.current_graph().period() == 0) {
+    const Round latest = last_from.begin()->second;
+    if (round < latest) return;
+    if (round > latest) last_from.clear();
+  }
+  last_from[sender] = std::max(last_from[sender], round);
+}
+
 Result<> BucketEngine::take(const Arrival& arrival) {
   ++stats_.payloads_received;
   // A restored link delivers the payloads of rounds that have finished without them.
@@ -399,8 +411,8 @@ Result<> BucketEngine::take(const Arrival& arrival) {
   if (key.chunk >= snapshots_.chunk_count())
     return fail(Errc::corrupt, fmt::format("peer {} sent a payload for chunk {}, but bucket {} has {} chunks",
                                            key.from, key.chunk, bucket_, snapshots_.chunk_count()));
-  Round& last = stats_.last_from[key.from];
-  last = std::max(last, key.round);
+  // An early payload counts from the start of its round, so that the statistics do not depend on the timing.
+  if (async_ || key.round < next_round_) note_sender(key.from, key.round);
   if (backup_workers_.take_late(key)) {
     ++stats_.dropped;
     channels_.release(arrival);

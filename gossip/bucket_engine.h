@@ -285,6 +285,7 @@ class BucketEngine {
   // Exchanges that an asynchronous neighbour has started. Here, a "request" is the payload that starts one,
   // not a Request. It is *early* if it arrives before this peer has a snapshot.
   Result<> take_unsolicited(const Arrival& arrival);
+  void note_sender(PeerId sender, Round round);
   void serve_early_requests();
   Result<> serve_request(const Arrival& arrival);
 

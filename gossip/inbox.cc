@@ -26,6 +26,14 @@ std::optional<Round> Inbox::latest_round() const {
   return entries_.rbegin()->first.round;
 }
 
+std::vector<PeerId> Inbox::senders(Round round) const {
+  std::vector<PeerId> peers;
+  const auto end = entries_.lower_bound({.round = round + 1});
+  for (auto entry = entries_.lower_bound({.round = round}); entry != end; ++entry)
+    peers.push_back(entry->first.from);
+  return peers;
+}
+
 void Inbox::release(Key key) {
   const auto node = entries_.extract(key);
   if (node && !node.mapped().copy) channels_.release(node.mapped().arrival);

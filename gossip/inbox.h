@@ -11,6 +11,7 @@
 #include <cstdint>
 #include <map>
 #include <optional>
+#include <vector>
 
 #include "base/result.h"
 #include "kernels/buffer.h"
@@ -47,6 +48,8 @@ class Inbox {
   const Arrival* first_from_round(Round round) const;  // the first payload of `round` or a later one
 
   std::optional<Round> latest_round() const;
+  // The sender of each payload of `round`.
+  std::vector<PeerId> senders(Round round) const;
 
   // Discard payloads and return their credits.
   void release(Key key);

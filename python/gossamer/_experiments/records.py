@@ -6,6 +6,7 @@ import contextlib
 import gc
 import itertools
 import json
+import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,6 +16,8 @@ from .columns import COUNTERS, EXCLUDED, LOCAL, LOGGED, PROGRESS, RECORDED, uniq
 
 if TYPE_CHECKING:
     import pandas
+
+_STALENESS = re.compile(rb'"staleness":(\{[^}\n]*\})')
 
 
 @contextlib.contextmanager
@@ -47,11 +50,22 @@ def read_records(files: Iterable[Path], reserved: Iterable[str]) -> pandas.DataF
 
 
 def _parse(file: Path) -> list[dict[str, Any]]:
-    lines = file.read_bytes().split(b"\n")[:-1]  # a live run may be writing the last line
+    """Records with the same staleness share one dict. On a dense graph, it is most of each line."""
+    parts = _STALENESS.split(file.read_bytes())
+    lines = b'"staleness":true'.join(parts[::2]).split(b"\n")[:-1]  # a live run may be writing the last line
+    texts = parts[1::2]
+    distinct = set(texts)
     try:
-        return list(json.loads(b"[%b]" % b",\n".join(lines)))
+        records, parsed = _parse_each(lines), dict(zip(distinct, _parse_each(distinct), strict=True))
     except ValueError as error:
         raise Error(f"{file} is damaged: {error}") from None
+    for record, text in zip([each for each in records if each.get("staleness") is True], texts, strict=False):
+        record["staleness"] = parsed[text]
+    return records
+
+
+def _parse_each(texts: Iterable[bytes]) -> list[dict[str, Any]]:
+    return list(json.loads(b"[%b]" % b",\n".join(texts)))
 
 
 def _with_earlier_values(records: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:

@@ -228,6 +228,7 @@ Result<> MetricsAggregator::open_files(RecordWriter::Start start, std::uint64_t 
       reported_[peer] = row.step;
       first_existing_step_ = std::min(first_existing_step_.value_or(row.step), row.step);
       completed_until_ = std::max(completed_until_.value_or(0), row.step);
+      drop_staleness(row);
       records_.push_back(std::move(row));
     }
   }
@@ -410,12 +411,19 @@ bool MetricsAggregator::all_reported(std::uint64_t step) {
   return true;
 }
 
+// On a dense graph, it is many times larger than the rest of the row.
+void MetricsAggregator::drop_staleness(IntervalRecord& row) {
+  if (!row.staleness.empty()) has_heard_neighbours_ = true;
+  row.staleness.clear();
+}
+
 void MetricsAggregator::write(IntervalRecord& row) {
   if (row.peer < writers_.size())
     if (const auto written = writers_[row.peer].append(row); !written && !write_failed_) {
       write_failed_ = true;  // losing metrics is no reason to stop training
       log_.error("{}", written.error().message);
     }
+  drop_staleness(row);
   records_.push_back(row);
   if (row.excluded) return;
   if (const double accuracy = accuracy_to_show(row); row.logged_only && !std::isnan(accuracy))
@@ -517,6 +525,10 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
     summary.mean_model_accuracy = summaries_[*hub].accuracy;
   }
   for (const auto& [peer, one] : summaries_) summary.peers.push_back(one);
+  if (result) {
+    for (const auto& [name, value] : result->scalars)
+      for (PeerSummary& peer : summary.peers) peer.scalars["averaged_" + name] = value;
+  }
   // A script's peers may evaluate the final model on different data.
   summary.mean_model_loss =
       take_mean(summary.peers, kAveragedTestLossMetric).value_or(summary.mean_model_loss);
@@ -531,9 +543,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   if (!summary.peers.empty()) {
     const std::uint64_t steps = std::ranges::max(summary.peers, {}, &PeerSummary::steps).steps;
     const Round rounds = std::ranges::max(summary.peers, {}, &PeerSummary::rounds).rounds;
-    const bool heard_neighbours =
-        std::ranges::any_of(records_, [](const IntervalRecord& row) { return !row.staleness.empty(); });
-    if (const auto warning = unused_gossip_warning(run_, steps, rounds, heard_neighbours, from))
+    if (const auto warning = unused_gossip_warning(run_, steps, rounds, has_heard_neighbours_, from))
       log_.warn("{}", *warning);
   }
   if (const std::string warning = uneven_steps_warning(run_, summary.peers); !warning.empty())

@@ -106,6 +106,7 @@ class MetricsAggregator {
   void complete_step(std::uint64_t step);
   void complete_ready_steps();
   void add_async_record(PeerId from, messages::Record record);
+  void drop_staleness(IntervalRecord& row);
   void write(IntervalRecord& row);
 
   const RunConfig& run_;
@@ -136,7 +137,7 @@ class MetricsAggregator {
   // Asynchronous runs only: each peer's most recent record.
   std::map<PeerId, messages::Record> latest_;
   std::size_t async_rows_ = 0;           // records received since the last completed interval
-  std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report
+  std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report, without their staleness
   std::size_t taken_records_ = 0;        // see take_new_records()
   std::vector<Incident> incidents_;
   std::vector<Status> completed_;
@@ -144,6 +145,7 @@ class MetricsAggregator {
   std::string topology_svg_;
   std::map<PeerId, PeerSummary> summaries_;
   bool has_new_records_ = false;
+  bool has_heard_neighbours_ = false;  // a row has listed a sender
   bool write_failed_ = false;
   Result<> replica_status_;
 };

@@ -20,6 +20,7 @@ simulator_lib = static_library('gossamer_simulator',
 # Its loops over all payloads decide the speed of a large simulation, so they are optimized further.
 lockstep_lib = static_library('gossamer_lockstep',
   'lockstep/connections.cc',
+  'lockstep/dense_mixing.cc',
   'lockstep/lockstep.cc',
   'lockstep/model_checks.cc',
   'lockstep/obstacles.cc',

@@ -75,7 +75,7 @@ CombinedModel ModelEvaluator::combine(std::span<const PeerModel> peers,
     result.weights.assign(mean.begin(), mean.end());
     average_buffers(peers);
   }
-  result.evaluation = task_->evaluate(stream_, result.weights, 0);
+  result.evaluation = task_->evaluate_combined(stream_, result.weights);
   return result;
 }
 
@@ -83,18 +83,20 @@ void ModelEvaluator::evaluate_point(std::span<const PeerModel> peers, CurvePoint
   // Evaluating all local models should cost about as much as evaluating the averaged model.
   const std::uint64_t samples =
       data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kMinEvalSamples) : 0;
-  const double share = 1 / static_cast<double>(peers.size());
+  if (has_buffers_)
+    for (const PeerModel& peer : peers) peer.task->request_evaluation(peer.weights, samples);
   double loss_weights = 0;
   for (const PeerModel& peer : peers) loss_weights += peer.loss_weight;
   if (point.step == 0) point.loss = kUnknown;
   for (const PeerModel& peer : peers) {
-    point.local_accuracy += evaluate_local(peer, samples).accuracy * share;
+    point.local.push_back(evaluate_local(peer, samples));
     point.loss += peer.loss * (peer.loss_weight / loss_weights);
   }
   const CombinedModel average = combine(peers);
   point.consensus_distance = average.consensus_distance;
   point.test_loss = average.evaluation.loss;
   point.accuracy = average.evaluation.accuracy;
+  point.scalars = average.evaluation.scalars;
 }
 
 }  // namespace gossamer::sim

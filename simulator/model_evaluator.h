@@ -45,7 +45,7 @@ class ModelEvaluator {
   Evaluation evaluate_local(const PeerModel& peer, std::uint64_t max_samples);
   // Evaluates the average of the models, or `server` if there is one. REQUIRES: `peers` is not empty.
   CombinedModel combine(std::span<const PeerModel> peers, const std::optional<PeerModel>& server = {});
-  // Sets the losses, the accuracies and the consensus distance of `point`, whose step is set.
+  // Sets the losses, the evaluations and the consensus distance of `point`, whose step is set.
   void evaluate_point(std::span<const PeerModel> peers, CurvePoint& point);
 
  private:

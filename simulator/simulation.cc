@@ -439,6 +439,7 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
   const Evaluation evaluation = known ? *known : evaluator_->evaluate_local(peer.view(), 0);
   result.loss = evaluation.loss;
   result.accuracy = evaluation.accuracy;
+  result.scalars = evaluation.scalars;
   result.peak_memory = network_->peak_memory(peer.id);
   outcome.models_hash = mix_seed(outcome.models_hash, XXH3_64bits(model.data(), model.size_bytes()));
   outcome.models.emplace_back(model.begin(), model.end());
@@ -475,6 +476,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
     GOSSAMER_TRY(status_);
     outcome.loss = result.evaluation.loss;
     outcome.accuracy = result.evaluation.accuracy;
+    outcome.scalars = result.evaluation.scalars;
     outcome.consensus_distance = result.consensus_distance;
   }
   outcome.summary = summarize(outcome, result);

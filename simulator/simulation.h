@@ -67,10 +67,11 @@ struct SimulationSetup {
 struct CurvePoint {
   std::uint64_t step = 0;  // steps completed by every peer
   double seconds = 0;
-  double loss = 0;            // training loss, mean over the peers' last steps
-  double test_loss = 0;       // of the averaged model
-  double accuracy = 0;        // of the averaged model
-  double local_accuracy = 0;  // mean over the local models, on a subset of the test set
+  double loss = 0;                             // training loss, mean over the peers' last steps
+  double test_loss = 0;                        // of the averaged model
+  double accuracy = 0;                         // of the averaged model
+  std::map<std::string, double> scalars = {};  // its other metrics
+  std::vector<Evaluation> local = {};          // of each peer's model, possibly on a subset of the test set
   double consensus_distance = 0;
   double bytes_per_peer = 0;  // sent so far
 };
@@ -80,9 +81,10 @@ struct PeerOutcome {
   Round rounds = 0;
   double finished_s = 0;  // time at which it finished, failed or crashed
   double compute_s = 0;
-  double wait_s = 0;    // time spent blocked
-  double loss = 0;      // of the final local model, on the test set
-  double accuracy = 0;  // of the same model
+  double wait_s = 0;                      // time spent blocked
+  double loss = 0;                        // of the final local model, on the test set
+  double accuracy = 0;                    // of the same model
+  std::map<std::string, double> scalars;  // its other metrics
   std::uint64_t bytes_sent = 0;
   std::uint64_t bytes_received = 0;
   std::size_t peak_memory = 0;   // registered bytes
@@ -103,10 +105,11 @@ struct SimulationOutcome {
   std::uint64_t models_hash = 0;
   double seconds_per_round = 0;  // 0 if no round was closed
   // The following metrics cover the final members.
-  double loss = 0;                // of the averaged model, or the parameter server's
-  double accuracy = 0;            // of the same model
-  double train_loss = 0;          // mean over the peers' last steps
-  double consensus_distance = 0;  // sqrt of the mean over peers of |x_i - mean|^2
+  double loss = 0;                        // of the averaged model, or the parameter server's
+  double accuracy = 0;                    // of the same model
+  std::map<std::string, double> scalars;  // its other metrics
+  double train_loss = 0;                  // mean over the peers' last steps
+  double consensus_distance = 0;          // sqrt of the mean over peers of |x_i - mean|^2
   NetworkCounts network;
   std::uint32_t view = 0;  // final view number
   std::vector<PeerOutcome> peers;

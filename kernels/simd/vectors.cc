@@ -162,6 +162,8 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
     weights[t] = hn::Set(F(), others[t].weight);
     from[t] = others[t].x.data() + first;
   }
+  // A page or less of many vectors is a block that the caller keeps in the cache. Prefetches only delay it.
+  const bool is_block = count <= 1024;
   const auto lanes = [=](std::size_t i, VF(&move)[kSummedVectors]) HWY_ATTR {
     prefetch<kSummed>(x + i);
     VF local[kSummedVectors];
@@ -172,7 +174,7 @@ void mix_of(std::span<const WeightedVector> others, std::size_t first, const flo
     for (std::size_t t = 0; t < n; ++t) {
       const VF weight = kOthers == 0 ? hn::Set(F(), others[t].weight) : weights[t];
       const float* const other = (kOthers == 0 ? others[t].x.data() + first : from[t]) + i;
-      prefetch<kSummed>(other);
+      if (kOthers > 0 || !is_block) prefetch<kSummed>(other);
       for (std::size_t v = 0; v < kSummedVectors; ++v)
         move[v] = hn::Add(move[v], hn::Mul(weight, hn::Sub(load(other + v * kLanes), local[v])));
     }

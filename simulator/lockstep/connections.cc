@@ -27,35 +27,33 @@ bool has_bandwidth_limit(const NetworkOptions& network) {
 
 class Connections::PayloadMessage final : public Wires::Message {
  public:
-  PayloadMessage(Connections& owner, TimedPayload& payload, Put* put)
-      : owner_(owner), payload_(payload), put_(put), started_(owner.queue_.now()) {
+  PayloadMessage(Connections& owner, TimedPayload& payload, Put& put)
+      : owner_(owner), payload_(payload), put_(put) {
     is_put = true;
     moves_data = payload.bytes > 0;
   }
-  void landed() override { owner_.land(payload_, put_, started_); }
+  void landed() override {
+    owner_.queue_.at(owner_.land(payload_),
+                     [&owner = owner_, from = payload_.from, &put = put_] { owner.complete(from, put); });
+    owner_.wake_(payload_.to);
+  }
 
  private:
   Connections& owner_;
   TimedPayload& payload_;
-  Put* put_;
-  Time started_;
+  Put& put_;
 };
 
-// A grant or an acknowledgement.
 class Connections::CreditMessage final : public Wires::Message {
  public:
-  CreditMessage(Connections& owner, std::shared_ptr<Connection> connection)
-      : owner_(owner), connection_(std::move(connection)), allowed_(connection_->released + owner.window_) {}
+  CreditMessage(Connections& owner, Credit credit) : owner_(owner), credit_(std::move(credit)) {}
   void landed() override {
-    const bool had_credit = connection_->has_credit();
-    connection_->allowed = std::max(connection_->allowed, allowed_);
-    if (!had_credit) owner_.wake_(connection_->from);
+    if (land(credit_)) owner_.wake_(credit_.connection->from);
   }
 
  private:
   Connections& owner_;
-  std::shared_ptr<Connection> connection_;
-  std::uint64_t allowed_;
+  Credit credit_;
 };
 
 Connections::Connections(EventQueue& queue, const NetworkOptions& network, const StepClockSetup& setup,
@@ -68,12 +66,19 @@ Connections::Connections(EventQueue& queue, const NetworkOptions& network, const
       wake_(std::move(wake)),
       hosts_(setup.peers) {}
 
+Connection Connections::make_connection(PeerId from, PeerId to) {
+  Wires::Path path = wires_.make_path(from, to, seed_);
+  Connection connection{.from = from, .to = to, .mean_latency = path.route.mean_latency()};
+  if (limits_bandwidth_ || std::ranges::any_of(path.route.latencies, &Delay::random))
+    connection.path = std::make_unique<Wires::Path>(std::move(path));
+  return connection;
+}
+
 std::shared_ptr<Connection> Connections::find(PeerId from, PeerId to) {
   std::shared_ptr<Connection>& found = connections_[key_of_connection(from, to)];
   if (found) return found;
   const auto both = std::make_shared<std::array<Connection, 2>>(
-      std::array{Connection{.from = from, .to = to, .path = wires_.make_path(from, to, seed_)},
-                 Connection{.from = to, .to = from, .path = wires_.make_path(to, from, seed_)}});
+      std::array{make_connection(from, to), make_connection(to, from)});
   auto& [forward, backward] = *both;
   forward.reverse = &backward;
   backward.reverse = &forward;
@@ -92,11 +97,34 @@ void Connections::forget_if_many() {
 void Connections::launch(std::shared_ptr<Wires::Message> message, Connection& connection, std::size_t bytes) {
   message->sender = &hosts_[connection.from].nic;
   message->receiver = &hosts_[connection.to].nic;
-  message->path = &connection.path;
+  message->path = connection.path.get();
   message->link = connection.to;
   message->bytes = bytes;
-  message->latency = connection.path.route.draw_latency(connection.path.random);
+  message->latency = connection.draw_latency();
   wires_.send(std::move(message));
+}
+
+Connections::Landings& Connections::landings_of_next_message(Connection& connection) {
+  Time arrival = queue_.now() + connection.draw_latency();
+  if (connection.path)  // a link keeps the order
+    arrival = connection.path->last_arrival = std::max(arrival, connection.path->last_arrival);
+  const auto [entry, is_new] = landings_.try_emplace(arrival);
+  if (is_new) queue_.at(arrival, [this] { land_together(); });
+  return entry->second;
+}
+
+void Connections::land_together() {
+  const Landings landings = std::move(landings_.extract(landings_.begin()).mapped());
+  // A peer that continues may end the step, and its payloads with it.
+  std::vector<PeerId> woken;
+  woken.reserve(landings.payloads.size());
+  for (TimedPayload* payload : landings.payloads) {
+    land(*payload);
+    woken.push_back(payload->to);
+  }
+  for (const Credit& credit : landings.credits)
+    if (land(credit)) woken.push_back(credit.connection->from);
+  for (const PeerId peer : woken) wake_(peer);
 }
 
 void Connections::send(TimedPayload& payload, std::uint64_t step) {
@@ -127,17 +155,23 @@ void Connections::poll(PeerId sender) {
 void Connections::start(TimedPayload& payload, Put* put) {
   const std::size_t bytes = payload.bytes + kPayloadHeaderSize;
   costs(payload.from).bytes_sent += bytes + kAckBytes;
-  launch(std::make_shared<PayloadMessage>(*this, payload, put), *payload.connection, bytes);
+  payload.started = queue_.now();
+  if (put)
+    launch(std::make_shared<PayloadMessage>(*this, payload, *put), *payload.connection, bytes);
+  else
+    landings_of_next_message(*payload.connection).payloads.push_back(&payload);
 }
 
-void Connections::land(TimedPayload& payload, Put* put, Time started) {
+// Returns when the sender learns of it.
+Time Connections::land(TimedPayload& payload) {
   Connection& connection = *payload.connection;
   payload.has_landed = true;
   ++connection.landed;
   costs(payload.to).bytes_received += payload.bytes + kPayloadHeaderSize + kAckBytes;
 
-  const Time completed = queue_.now() + connection.path.route.draw_latency(connection.path.random);
-  const Duration added = std::max(completed - std::max(started, connection.busy_until), Duration::zero());
+  const Time completed = queue_.now() + connection.draw_latency();
+  const Duration added =
+      std::max(completed - std::max(payload.started, connection.busy_until), Duration::zero());
   connection.busy_until = std::max(connection.busy_until, completed);
   connection.sending += added;
   PeerCosts& sender = costs(payload.from);
@@ -146,8 +180,15 @@ void Connections::land(TimedPayload& payload, Put* put, Time started) {
     sender.busiest_sending = connection.sending;
     sender.busiest_link = payload.to;
   }
-  if (put) queue_.at(completed, [this, from = payload.from, put] { complete(from, *put); });
-  wake_(payload.to);
+  return completed;
+}
+
+// Returns whether the sender may have waited for it.
+bool Connections::land(const Credit& credit) {
+  Connection& connection = *credit.connection;
+  const bool had_credit = connection.has_credit();
+  connection.allowed = std::max(connection.allowed, credit.allowed);
+  return !had_credit;
 }
 
 void Connections::complete(PeerId sender, Put& put) {
@@ -170,7 +211,11 @@ Duration Connections::round_trip(PeerId from, PeerId to) const {
 }
 
 void Connections::send_credit(const std::shared_ptr<Connection>& connection, std::size_t bytes) {
-  launch(std::make_shared<CreditMessage>(*this, connection), *connection->reverse, bytes);
+  Credit credit{connection, connection->released + window_};
+  if (limits_bandwidth_)
+    launch(std::make_shared<CreditMessage>(*this, std::move(credit)), *connection->reverse, bytes);
+  else
+    landings_of_next_message(*connection->reverse).credits.push_back(std::move(credit));
 }
 
 void Connections::open(const std::shared_ptr<Connection>& connection) {

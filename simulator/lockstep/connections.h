@@ -3,6 +3,9 @@
 // A receiver *grants* its sender a window of payloads, and returns one credit for each that it *releases*.
 // Grants and credits are notifications, which share the wires with the payloads.
 //
+// Without a limit on the bandwidth, messages cannot delay each other. They then bypass the Wires, and all
+// that land at the same time share one event. On a uniform network, those are the messages of a whole round.
+//
 // Runs on the event queue's thread.
 #pragma once
 
@@ -10,6 +13,7 @@
 #include <cstdint>
 #include <deque>
 #include <functional>
+#include <map>
 #include <memory>
 #include <unordered_map>
 #include <vector>
@@ -27,7 +31,6 @@ bool has_bandwidth_limit(const NetworkOptions& network);
 struct Connection {
   PeerId from = 0;
   PeerId to = 0;
-  Wires::Path path;
   Connection* reverse = nullptr;  // has the same lifetime
   bool is_open = false;           // the grant has been sent
   std::uint64_t allowed = 0;      // as far as the sender knows
@@ -37,15 +40,20 @@ struct Connection {
   std::uint64_t spilled = 0;  // all up to this one have been released before their use
   Time busy_until = {};       // when the sender learns that the last one has landed
   Duration sending{};         // for which any was on its way
+  Duration mean_latency{};
+  // Null if the latency is all that matters, and is constant. That halves the memory of a dense graph.
+  std::unique_ptr<Wires::Path> path = {};
 
+  Duration draw_latency() const { return path ? path->route.draw_latency(path->random) : mean_latency; }
   bool has_credit() const { return sent < allowed; }
-  Duration round_trip() const { return path.route.mean_latency() + reverse->path.route.mean_latency(); }
+  Duration round_trip() const { return mean_latency + reverse->mean_latency; }
 };
 
 // A SentPayload on its connection.
 struct TimedPayload : SentPayload {
   std::shared_ptr<Connection> connection;
   std::uint64_t sequence = 0;  // on that connection, from 1; 0 until it is sent
+  Time started = {};           // on the wires
   bool has_landed = false;
 };
 
@@ -101,10 +109,25 @@ class Connections {
     std::size_t started = 0;  // how many of them are on the wires
   };
 
+  // A grant or an acknowledgement.
+  struct Credit {
+    std::shared_ptr<Connection> connection;
+    std::uint64_t allowed = 0;
+  };
+  // The messages that land at one time; only if the bandwidth is not limited.
+  struct Landings {
+    std::vector<TimedPayload*> payloads;
+    std::vector<Credit> credits;
+  };
+
+  Connection make_connection(PeerId from, PeerId to);
   static bool is_held_back(const Put& put, const Put& oldest);
   void launch(std::shared_ptr<Wires::Message> message, Connection& connection, std::size_t bytes);
+  Landings& landings_of_next_message(Connection& connection);
+  void land_together();
   void start(TimedPayload& payload, Put* put);
-  void land(TimedPayload& payload, Put* put, Time started);
+  Time land(TimedPayload& payload);
+  static bool land(const Credit& credit);
   void complete(PeerId sender, Put& put);
   void send_credit(const std::shared_ptr<Connection>& connection, std::size_t bytes);
 
@@ -116,6 +139,7 @@ class Connections {
   std::function<void(PeerId)> wake_;
   std::vector<Host> hosts_;
   std::unordered_map<std::uint64_t, std::shared_ptr<Connection>> connections_;
+  std::map<Time, Landings> landings_;  // each has an event
 };
 
 }  // namespace gossamer::sim

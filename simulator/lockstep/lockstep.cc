@@ -11,16 +11,14 @@
 #include <vector>
 
 #include "base/input_limits.h"
-#include "gossip/edge_opener.h"
-#include "gossip/engine.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
 #include "runtime/control/rendezvous/preflight.h"
-#include "runtime/group/data_plane/data_plane.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/state/sketch_queue.h"
+#include "simulator/lockstep/clock_plan.h"
 #include "simulator/lockstep/model_checks.h"
 #include "simulator/lockstep/peer_threads.h"
 #include "simulator/lockstep/report.h"
@@ -61,7 +59,6 @@ class LockstepRun {
   Result<> check_edges() const;
   Result<> create_peers();
   Result<> create_peer(PeerId rank, std::span<const float> model);
-  StepClockSetup plan_clock();
 
   Result<> take_step();
   Result<> compute_gradients();
@@ -115,7 +112,9 @@ Result<> LockstepRun::prepare() {
   run_.network.bandwidth_delay = measure_network(run_, setup_.network, peers).bandwidth_delay;
   GOSSAMER_TRY(create_peers());
 
-  clock_ = StepClock::create(setup_.network, run_.trainer, plan_clock());
+  StepClockSetup clock = plan_clock(run_, *topology_, *buffers_, rounds_->payload_capacity(), setup_.seed);
+  clock.on_step = [this](PeerId peer, std::uint64_t steps) { report_->time_step(peer, steps); };
+  clock_ = StepClock::create(setup_.network, run_.trainer, std::move(clock));
   std::vector<std::size_t> samples_per_step;
   for (const LockstepPeer& peer : peers_)
     samples_per_step.push_back(peer.task->batch_size() * run_.trainer.gradient_accumulation_steps);
@@ -133,16 +132,13 @@ Result<> LockstepRun::prepare() {
 }
 
 Result<> LockstepRun::check_edges() const {
-  constexpr double kBytesPerEdgeMin = 400;  // its connection, its payload's times, and both ends' records
   const TrafficPlan::Pattern pattern = traffic(run_, *topology_).pattern;
   const std::size_t peers = topology_->peer_count();
   std::size_t degree = 1;
   if (pattern == TrafficPlan::Pattern::graph) degree = topology_->properties().degree.value_or(1);
   if (pattern == TrafficPlan::Pattern::direct || pattern == TrafficPlan::Pattern::all_gather)
     degree = peers - 1;
-  return check_memory_need(kBytesPerEdgeMin * static_cast<double>(peers * degree),
-                           fmt::format("simulating {} peers with {} neighbours each", peers, degree),
-                           "use fewer peers or a sparser graph");
+  return check_edge_memory(peers, degree);
 }
 
 Result<> LockstepRun::create_peers() {
@@ -186,24 +182,6 @@ Result<> LockstepRun::create_peer(PeerId rank, std::span<const float> model) {
                          .max_growth = static_cast<double>(run_.max_weight_growth),
                          .exchanges_gradients = rounds_->traits().exchanges == Exchanges::gradient});
   return peer.checks->start();
-}
-
-// The limits are those that DataPlane::open() gives the channels and the engine.
-StepClockSetup LockstepRun::plan_clock() {
-  const std::size_t payload_size = std::max(Engine::kPayloadSizeMin, rounds_->payload_capacity());
-  const BufferLimits limits = buffers_->limits(payload_size);
-  StepClockSetup clock{
-      .peers = peers_.size(),
-      .seed = setup_.seed,
-      .window = limits.window,
-      .active_chunks = limits.active_chunks,
-      .on_step = [this](PeerId peer, std::uint64_t steps) { report_->time_step(peer, steps); }};
-  if (!follows_schedule(run_) || topology_->period() == 1) return clock;
-  clock.edge_changes = topology_->period() == 0 ? EdgeChanges::endless : EdgeChanges::periodic;
-  const bool shares_mailboxes = limits.mailboxes < peers_.size() - 1;
-  const Round rounds_ahead = shares_mailboxes ? 1 : EdgeOpener::kRoundsAhead - 1;
-  clock.steps_opened_ahead = rounds_ahead * run_.synchronization.local_steps;
-  return clock;
 }
 
 Result<SimulationOutcome> LockstepRun::run() {
@@ -295,7 +273,9 @@ Result<> LockstepRun::evaluate_each(const std::function<void(PeerId, const Evalu
     use(rank, peer.task->evaluate(threads_->stream(rank), peer.model, samples));
     return peer.task->status();
   };
-  return torch_ ? threads_->for_each_in_turn(evaluate) : threads_->for_each(evaluate);
+  if (!torch_) return threads_->for_each(evaluate);
+  for (LockstepPeer& peer : peers_) peer.task->request_evaluation(peer.model, samples);
+  return threads_->for_each_in_turn(evaluate);
 }
 
 Result<> LockstepRun::record() {
@@ -332,6 +312,7 @@ Result<> LockstepRun::record() {
   const auto add_evaluation = [&](PeerId rank, const Evaluation& evaluation) {
     records[rank].record.test_loss = evaluation.loss;
     records[rank].record.accuracy = evaluation.accuracy;
+    records[rank].record.scalars.insert(evaluation.scalars.begin(), evaluation.scalars.end());
   };
   if (evaluates) GOSSAMER_TRY(evaluate_each(add_evaluation, live_samples(peers_.size())));
   report_->add_records(std::move(records));
@@ -388,6 +369,7 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
   const CombinedModel result = evaluator_->combine(all, server ? std::optional(all[*server]) : std::nullopt);
   outcome.loss = result.evaluation.loss;
   outcome.accuracy = result.evaluation.accuracy;
+  outcome.scalars = result.evaluation.scalars;
   outcome.consensus_distance = result.consensus_distance;
   outcome.curve = report_->curve();
 
@@ -399,7 +381,8 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
                        .samples = peers_[rank].task->samples(),
                        .loss = evaluation.loss,
                        .accuracy = evaluation.accuracy,
-                       .distance = result.distance_from(peers_[rank].model)};
+                       .distance = result.distance_from(peers_[rank].model),
+                       .scalars = evaluation.scalars};
     report_->add_costs(summaries[rank]);
   };
   GOSSAMER_TRY(evaluate_each(summarize, 0));
@@ -410,6 +393,7 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
     peer.bytes_received = summary.bytes_received;
     peer.loss = summary.loss;
     peer.accuracy = summary.accuracy;
+    peer.scalars = summary.scalars;
     peer.succeeded = !outcome.error;
     outcome.seconds = std::max(outcome.seconds, summary.wall_s);
     outcome.train_loss += peers_[summary.peer].loss / static_cast<double>(peers_.size());

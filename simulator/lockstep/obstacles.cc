@@ -1,11 +1,13 @@
 // Decides which runs can advance in lockstep.
 #include <fmt/format.h>
 
+#include <algorithm>
+#include <string_view>
+
 #include "gossip/algorithms.h"
 #include "runtime/config/composition.h"
 #include "simulator/lockstep/connections.h"
 #include "simulator/lockstep/lockstep.h"
-#include "simulator/lockstep/step_clock.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer::sim {
@@ -52,6 +54,19 @@ std::string_view obstacle_in_training(const RunConfig& run) {
   return {};
 }
 
+// What a StepClock does not model.
+std::string_view obstacle_in_network(const NetworkOptions& network) {
+  const auto is_lossy = [](const LinkOptions& link) { return link.loss.value_or(0) > 0; };
+  if (std::ranges::any_of(network.links, is_lossy)) return "lossy links";
+  if (!network.in_order) return "links that reorder messages";
+  if (network.puts_in_flight_max < NetworkOptions().puts_in_flight_max) return "few puts in flight";
+  if (network.clock_drift > 0) return "drifting clocks";
+  if (!network.changes.empty()) return "speeds that change";
+  if (network.parameters > 0) return "an emulated model";
+  if (network.per_message > Duration::zero()) return "a cost per message";
+  return {};
+}
+
 bool draws_directed_graphs(const RunConfig& run) {
   const auto topology = make_topology(run.topology);
   return topology && (*topology)->period() == 0 && !(*topology)->properties().symmetric.value_or(false);
@@ -62,7 +77,11 @@ std::string_view obstacle_in_timing(const RunConfig& run, const NetworkOptions& 
   constexpr int kLatenciesPerStep = 10;
   if (run.buffer_mib > 0) return "sets buffer_mib";
   const bool is_limited = has_bandwidth_limit(network);
-  if (is_limited && run.trainer.straggler.factor != 1) return "has a straggler, and a limited bandwidth";
+  // Some peers are then always late. How long the engine holds their payloads back depends on the round trips
+  // that it has happened to measure, which can change the time of a round by a third.
+  const bool is_unequal = run.trainer.straggler.factor != 1 || !network.stragglers.empty() ||
+                          !network.racks.empty() || !network.links.empty();
+  if (is_limited && is_unequal) return "has unequal peers or links, and a limited bandwidth";
   const bool is_slow = is_limited || kLatenciesPerStep * network.latency.mean() > network.compute.mean();
   if (is_slow && draws_directed_graphs(run)) return "draws a directed graph in each round, on a slow network";
   return {};
@@ -78,7 +97,7 @@ std::string obstacle_to_lockstep(const SimulationSetup& setup) {
   for (const std::string_view obstacle : {obstacle_in_exchange(setup.run), obstacle_in_training(setup.run),
                                           obstacle_in_timing(setup.run, setup.network)})
     if (!obstacle.empty()) return fmt::format("the run {}", obstacle);
-  if (const std::string_view obstacle = obstacle_to_step_clock(setup.network); !obstacle.empty())
+  if (const std::string_view obstacle = obstacle_in_network(setup.network); !obstacle.empty())
     return fmt::format("the network has {}", obstacle);
   return {};
 }

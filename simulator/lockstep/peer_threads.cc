@@ -29,13 +29,20 @@ PeerThreads::PeerThreads(std::size_t peers, std::size_t model_size, std::size_t 
       streams_((peers + group_size_ - 1) / group_size_),
       threads_(std::clamp<std::size_t>(threads, 1, streams_.size())) {}
 
-Result<> PeerThreads::for_each(const Work& work) {
-  std::vector<Result<>> statuses(groups());
-  parallel_for(threads_, groups(), 1, [&](std::size_t first, std::size_t end) {
-    statuses[first] = work_on_ranks(first * group_size_, std::min(end * group_size_, peers_), work);
+Result<> PeerThreads::for_each_part(std::size_t parts, const std::function<Result<>(std::size_t)>& work) {
+  std::vector<Result<>> statuses(parts);
+  parallel_for(threads_, parts, 1, [&](std::size_t first, std::size_t end) {
+    for (std::size_t part = first; part < end && statuses[first]; ++part)
+      statuses[first] = catch_out_of_memory([&] { return work(part); });
   });
   for (const Result<>& status : statuses) GOSSAMER_TRY(status);
   return {};
+}
+
+Result<> PeerThreads::for_each(const Work& work) {
+  return for_each_part(groups(), [&](std::size_t group) {
+    return work_on_ranks(group * group_size_, std::min((group + 1) * group_size_, peers_), work);
+  });
 }
 
 Result<> PeerThreads::for_each_in_turn(const Work& work) const { return work_on_ranks(0, peers_, work); }

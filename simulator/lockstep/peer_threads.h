@@ -33,6 +33,8 @@ class PeerThreads {
   Result<> for_each(const Work& work);
   // The same on the calling thread.
   Result<> for_each_in_turn(const Work& work) const;
+  // For work that is not divided by peers. Returns the failure of the lowest part.
+  Result<> for_each_part(std::size_t parts, const std::function<Result<>(std::size_t)>& work);
 
  private:
   const std::size_t peers_;

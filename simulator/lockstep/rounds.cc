@@ -10,6 +10,7 @@
 #include "gossip/chunked_mixer.h"
 #include "kernels/vector.h"
 #include "runtime/config/composition.h"
+#include "simulator/lockstep/dense_mixing.h"
 
 namespace gossamer::sim {
 
@@ -56,8 +57,15 @@ void LockstepRounds::correct_gradient(PeerId peer, std::span<float> gradient, do
 }
 
 Result<std::vector<SentPayload>> LockstepRounds::run(const Vectors& vectors, double learning_rate) {
+  if (round_ == 0 || topology_.period() != 1) {
+    GOSSAMER_TRY(threads_.for_each([this](PeerId rank) -> Result<> {
+      choose_edges(rank);
+      return {};
+    }));
+  }
+  const bool is_dense = is_dense_average();
   for (std::uint32_t chunk = 0; chunk < chunks_.size(); ++chunk)
-    GOSSAMER_TRY(run_chunk(chunk, vectors, learning_rate));
+    GOSSAMER_TRY(is_dense ? average_chunk(chunk, vectors) : run_chunk(chunk, vectors, learning_rate));
   for (Member& member : members_) {
     GOSSAMER_TRY(member.norms.read());
     member.norms.corrections_applied();
@@ -67,6 +75,40 @@ Result<std::vector<SentPayload>> LockstepRounds::run(const Vectors& vectors, dou
   std::vector<SentPayload> sent = std::exchange(sent_, {});
   sent_.reserve(usual_count);
   return sent;
+}
+
+void LockstepRounds::choose_edges(PeerId rank) {
+  std::vector<Neighbourhood>& hops = members_[rank].hops;
+  hops.resize(traits_.hops);
+  for (std::uint32_t hop = 0; uses_graph_ && hop < traits_.hops; ++hop)
+    hops[hop] = topology_.at(round_ * traits_.hops + hop, rank);
+}
+
+bool LockstepRounds::is_dense_average() const {
+  constexpr std::size_t kMinMeanDegree = 16;
+  if (traits_.hops > 1 || !only_averages_models(options_)) return false;
+  std::size_t edges = 0;
+  for (const Member& member : members_) edges += member.hops.front().in.size();
+  return edges >= kMinMeanDegree * members_.size();
+}
+
+Result<> LockstepRounds::average_chunk(std::uint32_t chunk, const Vectors& vectors) {
+  const Bucket& part = chunks_[chunk];
+  const std::size_t bytes = groups_.front().codec->capacity(part.layout);
+  std::vector<DenseRow> rows;
+  for (PeerId rank = 0; rank < members_.size(); ++rank) {
+    Member& member = members_[rank];
+    const Neighbourhood& edges = member.hops.front();
+    rows.push_back(
+        {vectors(rank).subspan(part.offset, part.layout.size()), edges.in, member.norms.accumulator(chunk)});
+    member.norms.mark_accumulated(chunk);
+    note_senders(member, edges.in, &Edge::peer);
+    for (const Edge& edge : edges.out)
+      sent_.push_back({.from = rank, .to = edge.peer, .chunk = chunk, .bytes = bytes});
+  }
+  if (const Result<> mixed = mix_dense_rows(threads_, rows); !mixed)
+    return fail(fmt::format("exchange {}", round_), mixed.error());
+  return {};
 }
 
 Result<> LockstepRounds::run_chunk(std::uint32_t chunk, const Vectors& vectors, double learning_rate) {
@@ -81,12 +123,6 @@ Result<> LockstepRounds::run_chunk(std::uint32_t chunk, const Vectors& vectors, 
 Result<> LockstepRounds::begin_chunk(PeerId rank, std::uint32_t chunk, std::span<float> vector,
                                      double learning_rate) {
   Member& member = members_[rank];
-  const bool keeps_edges = topology_.period() == 1 && round_ > 0;
-  if (chunk == 0 && !keeps_edges) {
-    member.hops.resize(traits_.hops);
-    for (std::uint32_t hop = 0; uses_graph_ && hop < traits_.hops; ++hop)
-      member.hops[hop] = topology_.at(round_ * traits_.hops + hop, rank);
-  }
   member.info = {.round = round_,
                  .self = rank,
                  .peers = members_.size(),
@@ -174,9 +210,9 @@ Result<> LockstepRounds::receive(PeerId rank) {
     arrivals.push_back({received.key.from, encoding.header, bytes});
     sent_[received.index].used_in = member.phase;
     member.used.push_back(&encoding);
-    note_sender(member, received.key.from);
     return true;
   });
+  note_senders(member, arrivals, &Arrival::from);
   if (const Result<> mixed = mix(rank, arrivals); !mixed)
     return fail(fmt::format("exchange {}", round_), mixed.error());
   return {};
@@ -215,10 +251,22 @@ void LockstepRounds::apply_result(PeerId rank) {
   member.is_done = true;
 }
 
-void LockstepRounds::note_sender(Member& member, PeerId sender) const {
-  auto entry = std::ranges::lower_bound(member.heard, sender, {}, &LastRound::sender);
-  if (entry == member.heard.end() || entry->sender != sender) entry = member.heard.insert(entry, {sender});
-  entry->round = round_;
+// Keeps what BucketEngine::note_sender() does.
+template <class Item>
+void LockstepRounds::note_senders(Member& member, const std::vector<Item>& items,
+                                  PeerId Item::*sender) const {
+  std::vector<LastRound>& heard = member.heard;
+  if (items.empty()) return;
+  if (topology_.period() == 0 && !heard.empty() && heard.front().round < round_) heard.clear();
+  auto entry = heard.begin();
+  for (const Item& item : items) {
+    const PeerId from = item.*sender;
+    // On a static graph, the senders are the same list again.
+    if (entry == heard.end() || entry->sender != from)
+      entry = std::ranges::lower_bound(heard, from, {}, &LastRound::sender);
+    if (entry == heard.end() || entry->sender != from) entry = heard.insert(entry, {from});
+    (entry++)->round = round_;
+  }
 }
 
 std::map<PeerId, std::uint64_t> LockstepRounds::staleness(PeerId peer) const {

@@ -2,7 +2,7 @@
 //
 // Makes the calls that gossip/mixer.h describes, as an Engine does for a trainer that waits. A payload is
 // encoded once, and its receivers read it where it is. The chunks take turns, so only the payloads of one are
-// in memory.
+// in memory. Uncompressed D-PSGD on a dense graph bypasses the mixers; see dense_mixing.h.
 #pragma once
 
 #include <cstddef>
@@ -90,13 +90,17 @@ class LockstepRounds {
     std::shared_ptr<ScratchPool> pool = std::make_shared<ScratchPool>();
   };
 
+  void choose_edges(PeerId rank);
+  bool is_dense_average() const;
+  Result<> average_chunk(std::uint32_t chunk, const Vectors& vectors);
   Result<> run_chunk(std::uint32_t chunk, const Vectors& vectors, double learning_rate);
   Result<> begin_chunk(PeerId rank, std::uint32_t chunk, std::span<float> vector, double learning_rate);
   Result<> set_plan(PeerId rank, Plan plan);
   Result<> receive(PeerId rank);
   Result<> mix(PeerId rank, std::span<const Arrival> arrivals);
   void apply_result(PeerId rank);
-  void note_sender(Member& member, PeerId sender) const;
+  template <class Item>
+  void note_senders(Member& member, const std::vector<Item>& items, PeerId Item::*sender) const;
   bool deliver(std::uint32_t chunk);
 
   const ExchangeOptions& options_;

@@ -57,6 +57,7 @@ struct TimedStep {
   PayloadsByPeer sent;
   PayloadsByPeer received;
   std::size_t unfinished_peers;
+  bool computes = true;
 };
 
 // Removes and returns the first payloads, as far as their `member` has this value.
@@ -106,7 +107,7 @@ class EventStepClock final : public StepClock {
  public:
   EventStepClock(const NetworkOptions& network, const TrainerOptions& training, StepClockSetup setup);
 
-  void add_step(std::vector<SentPayload> payloads) override;
+  void add_step(std::vector<SentPayload> payloads, bool computes) override;
   void finish() override;
   const PeerCosts& costs(PeerId peer) const override { return *peers_[peer].costs; }
   Duration elapsed() const override { return queue_.now() - EventQueue::kStart; }
@@ -165,13 +166,19 @@ EventStepClock::EventStepClock(const NetworkOptions& network, const TrainerOptio
   }
 }
 
-void EventStepClock::add_step(std::vector<SentPayload> payloads) {
+void EventStepClock::add_step(std::vector<SentPayload> payloads, bool computes) {
   if (setup_.edge_changes == EdgeChanges::endless) connections_.forget_if_many();
   std::vector<TimedPayload> timed;
   timed.reserve(payloads.size());
-  for (const SentPayload& payload : payloads)
-    timed.push_back({payload, connections_.find(payload.from, payload.to)});
-  steps_.emplace_back(std::move(timed), setup_.peers);
+  // On a static graph, the previous step has the same edges in the same order, which saves the search.
+  std::span<const TimedPayload> previous;
+  if (!steps_.empty() && setup_.edge_changes == EdgeChanges::none) previous = steps_.back().payloads;
+  for (const SentPayload& payload : payloads) {
+    const TimedPayload* const known = timed.size() < previous.size() ? &previous[timed.size()] : nullptr;
+    const bool repeats = known && known->from == payload.from && known->to == payload.to;
+    timed.push_back({payload, repeats ? known->connection : connections_.find(payload.from, payload.to)});
+  }
+  steps_.emplace_back(std::move(timed), setup_.peers).computes = computes;
   // An event begins at most one step of a peer, which then needs those that it opens too.
   while (begun_steps_ + setup_.steps_opened_ahead < added_steps()) {
     GOSSAMER_CHECK(!queue_.empty(), "the phases of a step wait for each other");
@@ -189,7 +196,7 @@ void EventStepClock::begin_step(PeerId rank) {
   peer.is_computing = peer.step < added_steps();
   if (!peer.is_computing) return connections_.poll(rank);
   begun_steps_ = std::max(begun_steps_, peer.step + 1);
-  const Duration length = peer.step_times.draw(elapsed());
+  const Duration length = step_at(peer.step).computes ? peer.step_times.draw(elapsed()) : Duration::zero();
   peer.costs->computed += length;
   queue_.at(queue_.now() + length, [this, rank] { begin_exchange(rank); });
 }
@@ -303,22 +310,6 @@ void EventStepClock::end_step(PeerId rank) {
 }
 
 }  // namespace
-
-std::string_view obstacle_to_step_clock(const NetworkOptions& network) {
-  const auto is_lossy = [](const LinkOptions& link) { return link.loss.value_or(0) > 0; };
-  if (std::ranges::any_of(network.links, is_lossy)) return "lossy links";
-  if (!network.in_order) return "links that reorder messages";
-  if (network.puts_in_flight_max < NetworkOptions().puts_in_flight_max) return "few puts in flight";
-  if (network.clock_drift > 0) return "drifting clocks";
-  if (!network.changes.empty()) return "speeds that change";
-  if (network.parameters > 0) return "an emulated model";
-  if (network.per_message > Duration::zero()) return "a cost per message";
-  // Some peers are then always late. How long the engine holds their payloads back depends on the round trips
-  // that it has happened to measure, which can change the time of a round by a third.
-  const bool is_unequal = !network.stragglers.empty() || !network.racks.empty() || !network.links.empty();
-  if (is_unequal && has_bandwidth_limit(network)) return "unequal peers or links, and a limited bandwidth";
-  return {};
-}
 
 std::unique_ptr<StepClock> StepClock::create(const NetworkOptions& network, const TrainerOptions& training,
                                              StepClockSetup setup) {

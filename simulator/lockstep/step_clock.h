@@ -19,7 +19,6 @@
 #include <functional>
 #include <limits>
 #include <memory>
-#include <string_view>
 #include <vector>
 
 #include "base/clock.h"
@@ -71,20 +70,17 @@ struct StepClockSetup {
   std::function<void(PeerId, std::uint64_t steps)> on_step;
 };
 
-// Returns what a StepClock cannot time about this network, as words that can follow "the network has", or an
-// empty string.
-std::string_view obstacle_to_step_clock(const NetworkOptions& network);
-
 class StepClock {
  public:
   // `network` and `training` must outlive the result. The latter may slow down the steps.
-  // REQUIRES: validate() accepts the network, and there is no obstacle.
+  // REQUIRES: validate() accepts the network, and obstacle_to_lockstep() (lockstep.h) has no objection to it.
   static std::unique_ptr<StepClock> create(const NetworkOptions& network, const TrainerOptions& training,
                                            StepClockSetup setup);
   virtual ~StepClock() = default;
 
+  // Unless the peers compute in this step, it begins with the exchange.
   // REQUIRES: the phases cannot wait for each other in a cycle.
-  virtual void add_step(std::vector<SentPayload> payloads) = 0;
+  virtual void add_step(std::vector<SentPayload> payloads, bool computes = true) = 0;
   // Lets all peers complete the steps that have been added.
   virtual void finish() = 0;
 

@@ -173,6 +173,21 @@ INSTANTIATE_TEST_SUITE_P(All, LockstepAlgorithm, testing::ValuesIn(synchronous_a
                            return name;
                          });
 
+// The last three must not take the way of dense_mixing.h.
+TEST(Lockstep, DenseGraphsHaveTheResultsOfTheEngine) {
+  const Sets common = {{"algorithm", "d-psgd"}, {"trainer.dimension", "2500"}, {"trainer.steps", "4"}};
+  for (Sets sets : std::vector<Sets>{{{"topology.family", "complete"}},
+                                     {{"topology.family", "erdos-renyi"}, {"topology.probability", "0.9"}},
+                                     {{"topology.family", "epidemic"}, {"topology.fanout", "17"}},
+                                     {{"topology.family", "complete"}, {"compression.codec", "bf16"}},
+                                     {{"topology.family", "complete"}, {"mixing.hops", "2"}},
+                                     {{"topology.family", "complete"}, {"outer.momentum", "0.5"}}}) {
+    SCOPED_TRACE(describe(sets));
+    sets.insert(sets.end(), common.begin(), common.end());
+    expect_equal_results(setup_of(sets, 20));
+  }
+}
+
 TEST(Lockstep, ResultsDoNotDependOnTheThreads) {
   for (const char* algorithm : {"choco-sgd", "all-reduce"}) {
     sim::SimulationSetup setup =
@@ -256,6 +271,20 @@ TEST(StepClock, AddsComputationTransfersAndLatencies) {
   EXPECT_EQ(ends[3] - ends[2], 10ms);
   EXPECT_EQ(clock->costs(0).bytes_sent, 3u * 1036);
   EXPECT_EQ(clock->costs(0).computed, 40ms);
+}
+
+TEST(StepClock, StepWithoutComputationBeginsWithItsExchange) {
+  const sim::NetworkOptions network =
+      sim::parse_network("{compute: 10 ms, latency: 3 ms, control: 0 s}", "network").value();
+  const TrainerOptions training;
+  const auto clock =
+      sim::StepClock::create(network, training, {.peers = 2, .on_step = [](PeerId, std::uint64_t) {}});
+  clock->add_step({{.from = 0, .to = 1, .bytes = 8}, {.from = 1, .to = 0, .bytes = 8}}, /*computes=*/false);
+  clock->add_step({});
+  clock->finish();
+
+  EXPECT_EQ(clock->costs(0).waited, 2 * 3ms);  // for the grant, and for the payload
+  EXPECT_EQ(clock->costs(0).computed, 10ms);
 }
 
 }  // namespace

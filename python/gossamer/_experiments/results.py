@@ -95,6 +95,8 @@ class Results:
         The labels are followed by ``seed``, ``step``, ``seconds``, ``bytes_sent``, the training ``loss``, the
         ``test_loss`` and ``accuracy`` of the averaged model, ``local_test_loss`` and ``local_accuracy`` (what
         the peers logged as ``test_loss`` and ``accuracy``), ``consensus_distance`` and all other metrics.
+        Each test result of the local models also has its standard deviation, minimum and maximum over the
+        peers, as in ``local_accuracy_std``, ``local_accuracy_min`` and ``local_accuracy_max``.
         ``final`` marks the row with the final results. Where only some peers have measured their local model,
         the others count with their previous value. Asynchronous runs have one row per time window.
         """

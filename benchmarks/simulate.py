@@ -15,12 +15,14 @@ The case `cores` compares a task's wall time on two cores and on one.
 The case `memory` trains 10,000 peers in lockstep, and compares the engine's memory per peer for two sizes.
 The case `start` compares the cost per peer of two steps on 1,024 and on 128 peers.
 The case `overhead` compares a function with training the same models without communication.
+The case `own-rule` compares a function that mixes through exchange() with a plain loop over the models.
 Exits with status 1 if a limit is exceeded.
 """
 
 import argparse
 import dataclasses
 import functools
+import json
 import math
 import multiprocessing
 import os
@@ -28,9 +30,10 @@ import resource
 import statistics
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
-from typing import Any, TypeVar
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
 
 import stacked
 import torch
@@ -57,13 +60,15 @@ MAX_WALL_TIME = 2 / 3  # on two cores, relative to one
 MAX_GROWTH = 2  # of the cost per peer, in the case `start`
 
 # The case `memory`.
-MAX_LOCKSTEP_MEMORY = 2e9  # bytes
+MAX_LOCKSTEP_GIGABYTES = 2
 MAX_MEMORY_GROWTH = 1.25  # per peer
+
+MAX_OWN_RULE = 6  # relative to the plain loop
 
 # The case `overhead`.
 IMAGES_PER_BATCH = 32
 MAX_OVERHEAD = 1.3
-MAX_MEMORY = 1.5e9  # bytes
+MAX_GIGABYTES = 1.5
 
 
 def mlp() -> nn.Module:
@@ -96,11 +101,27 @@ class MlpMixer(nn.Module):
         return self.head(rows + self.within_rows(rows))
 
 
+def d_psgd(peer: gossamer.Peer, x: Tensor) -> None:
+    for _ in peer.steps():
+        x = peer.mix(x - peer.lr * peer.gradient(x))
+        peer.report(x)
+
+
+def gradient_tracking(peer: gossamer.Peer, x: Tensor) -> None:
+    y = previous = torch.zeros_like(x)
+    for _ in peer.steps():
+        g = peer.gradient(x)
+        y, previous = y + g - previous, g
+        x, y = peer.mix(x - peer.lr * y, y)
+        peer.report(x)
+
+
 @dataclasses.dataclass(frozen=True)
 class Case:
     """The task may need at most `limit` times the CPU time of the method `baseline`.
 
     `settings` replace those of D-PSGD on a ring, and `mixer` gives the stacked script the same exchange.
+    `correct` does to its gradients what the algorithm does.
     """
 
     build: Callable[[], nn.Module]
@@ -110,10 +131,21 @@ class Case:
     limit: float = math.inf
     settings: dict[str, Any] = dataclasses.field(default_factory=dict)
     mixer: stacked.Mixer = stacked.ring
+    correct: stacked.Mixer | None = None
 
 
 CASES = {
     "ring": Case(mlp, 1024, 30, "stacked", 1.0),
+    "rule-d-psgd": Case(mlp, 1024, 30, "stacked", 1.3, {"algorithm": d_psgd}),
+    "rule-tracking": Case(
+        mlp,
+        1024,
+        30,
+        "stacked",
+        1.3,
+        {"algorithm": gradient_tracking},
+        correct=stacked.GradientTracker(stacked.ring),
+    ),
     "pairs": Case(mlp, 256, 60, "stacked", 1.5, {"topology": "random-matching"}, stacked.random_pairs),
     "complete": Case(mlp, 128, 20, "stacked", 3.0, {"topology": "complete"}, stacked.complete),
     "choco-sgd": Case(mlp, 128, 100, "stacked", settings=CHOCO_SGD, mixer=stacked.ChocoOnRing()),
@@ -157,7 +189,7 @@ def run_function(case: Case) -> None:
 
 
 def run_stacked(case: Case) -> None:
-    stacked.train(case.build(), case.mixer, case.peers, case.steps, TRAIN, TEST)
+    stacked.train(case.build(), case.mixer, case.peers, case.steps, TRAIN, TEST, case.correct)
 
 
 METHODS = {"task": run_task, "function": run_function, "stacked": run_stacked}
@@ -183,14 +215,89 @@ def train_on_images(images: Tensor, labels: Tensor, steps: int, communicate: boo
         gossip.finish()
 
 
+def take_step(model: nn.Module, optimizer: torch.optim.Optimizer) -> None:
+    batch = torch.randint(len(TRAIN[0]), (BATCH_SIZE,))
+    optimizer.zero_grad()
+    cross_entropy(model(TRAIN[0][batch]), TRAIN[1][batch]).backward()
+    optimizer.step()
+
+
+@torch.no_grad()
+def mix_with_two(model: nn.Module, neighbours: Iterable[list[Tensor]]) -> None:
+    for parameter, left, right in zip(model.parameters(), *neighbours, strict=True):
+        parameter.add_(left).add_(right).div_(3)
+
+
+def run_own_rule(case: Case) -> None:
+    def train() -> None:
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=LEARNING_RATE)
+        with gossamer.join(model, optimizer, "custom", "ring") as gossip:
+            for step in gossip.steps(case.steps):
+                take_step(model, optimizer)
+                edges = gossip.neighbours(step)
+                own = [parameter.detach() for parameter in model.parameters()]
+                mix_with_two(model, gossip.exchange(own, edges.send_to, edges.receive_from).values())
+
+    gossamer.simulate(train, case.peers, progress=False)
+
+
+def run_plain_loop(case: Case) -> None:
+    models = [mlp() for _ in range(case.peers)]
+    optimizers = [torch.optim.SGD(model.parameters(), lr=LEARNING_RATE) for model in models]
+    for _ in range(case.steps):
+        for model, optimizer in zip(models, optimizers, strict=True):
+            take_step(model, optimizer)
+        sent = [[parameter.detach().clone() for parameter in model.parameters()] for model in models]
+        for rank, model in enumerate(models):
+            mix_with_two(model, [sent[rank - 1], sent[(rank + 1) % case.peers]])
+
+
+class Cost(NamedTuple):
+    """The CPU time of some work, and the peak memory of its process, which includes PyTorch's own."""
+
+    seconds: float
+    gigabytes: float
+
+
+@dataclasses.dataclass(frozen=True)
+class Row:
+    """One comparison. ``label`` names its two sides, and ``ratios`` are those of the single turns."""
+
+    name: str
+    label: str
+    peers: int
+    steps: int
+    ours: float
+    alternative: float
+    ratio: float
+    limit: float
+    unit: str
+    ratios: tuple[float, ...] = ()
+
+    def to_json(self) -> dict[str, Any]:
+        return dataclasses.asdict(self) | {"limit": self.limit if math.isfinite(self.limit) else None}
+
+    def __str__(self) -> str:
+        text = (
+            f"{self.name:21} {self.peers:5} peers {self.steps:3} steps  {self.label} = "
+            f"{self.ours:.3g} / {self.alternative:.3g} {self.unit}: {self.ratio:.2f}"
+        )
+        if len(self.ratios) > 1:
+            text += f" ({min(self.ratios):.2f} to {max(self.ratios):.2f} in {len(self.ratios)} turns)"
+        if math.isfinite(self.limit):
+            text += f", {'within' if self.ratio <= self.limit else 'ABOVE'} the limit {self.limit:.2f}"
+        return text
+
+
 def cpu_seconds(work: Callable[[], object]) -> float:
     started = time.process_time()
     work()
     return time.process_time() - started
 
 
-def measure_here(work: Callable[[], object]) -> tuple[float, int]:
-    return cpu_seconds(work), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+def measure_here(work: Callable[[], object]) -> Cost:
+    return Cost(cpu_seconds(work), resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e9)
 
 
 def in_new_process(work: Callable[[], Value]) -> Value:
@@ -198,8 +305,7 @@ def in_new_process(work: Callable[[], Value]) -> Value:
         return process.submit(work).result()
 
 
-def measure(work: Callable[[], object]) -> tuple[float, int]:
-    """Returns the CPU seconds, and the peak resident bytes of the process, which include PyTorch's own."""
+def measure(work: Callable[[], object]) -> Cost:
     return in_new_process(functools.partial(measure_here, work))
 
 
@@ -215,33 +321,34 @@ def in_turns(
     return firsts, seconds
 
 
-def check_ratio(label: str, times: Sequence[float], baselines: Sequence[float], limit: float) -> bool:
-    """Prints the median ratio of times from ``in_turns()``, and returns whether it is within the limit."""
-    ratios = [each / baseline for each, baseline in zip(times, baselines, strict=True)]
-    ratio = statistics.median(ratios)
-    spread = f"{min(ratios):.2f} to {max(ratios):.2f} in {len(ratios)} runs"
-    print(f"  {label}: {ratio:.2f} ({spread}), limit {limit:.2f}", flush=True)
-    return ratio <= limit
+def compare_turns(
+    name: str, label: str, case: Case, turns: tuple[list[float], list[float]], limit: float, unit: str
+) -> Row:
+    ours, others = turns
+    ratios = tuple(each / other for each, other in zip(ours, others, strict=True))
+    own, other, ratio = map(statistics.median, (ours, others, ratios))
+    return Row(name, label, case.peers, case.steps, own, other, ratio, limit, unit, ratios)
 
 
-def compare_methods(name: str, duration: float) -> bool:
-    """Prints the costs of a case, and returns whether they are within its limits."""
+def compare_once(
+    name: str, label: str, case: Case, ours: float, other: float, limit: float, unit: str
+) -> Row:
+    return compare_turns(name, label, case, ([ours], [other]), limit, unit)
+
+
+def compare_methods(name: str, duration: float) -> Iterator[Row]:
     case = CASES[name]
-    print(f"{name}: {case.peers} peers, {case.steps} steps")
-    methods = "task", case.baseline
-    ours, baseline = (functools.partial(measure, functools.partial(METHODS[each], case)) for each in methods)
-    times, memory = {}, {}
-    for method, runs in zip(methods, in_turns(ours, baseline, duration), strict=True):
-        times[method] = [seconds for seconds, _ in runs]
-        memory[method] = max(peak for _, peak in runs)
-        seconds = statistics.median(times[method])
-        per_step = 1e6 * seconds / (case.peers * case.steps)
-        print(
-            f"  {method:8} {seconds:6.2f} CPU-s, {per_step:5.0f} us per peer and step, "
-            f"{memory[method] / 1e9:.2f} GB"
-        )
-    is_fast = check_ratio(" / ".join(methods), times["task"], times[case.baseline], case.limit)
-    return is_fast and (case.baseline != "function" or memory["task"] <= memory["function"])
+    ours, others = in_turns(
+        functools.partial(measure, functools.partial(run_task, case)),
+        functools.partial(measure, functools.partial(METHODS[case.baseline], case)),
+        duration,
+    )
+    label = f"task / {case.baseline}"
+    seconds = [each.seconds for each in ours], [each.seconds for each in others]
+    yield compare_turns(name, label, case, seconds, case.limit, "CPU-s")
+    peaks = [each.gigabytes for each in ours], [each.gigabytes for each in others]
+    limit = 1 if case.baseline == "function" else math.inf
+    yield compare_turns(f"{name}-memory", label, case, peaks, limit, "GB")
 
 
 def wall_seconds(cores: list[int], case: Case) -> float:
@@ -251,57 +358,56 @@ def wall_seconds(cores: list[int], case: Case) -> float:
     return time.perf_counter() - started
 
 
-def measure_cores(duration: float) -> bool:
-    """Prints the wall times on one core and on two, and returns whether their ratio is within the limit."""
+def compare_cores(duration: float) -> Iterator[Row]:
     cores = sorted(os.sched_getaffinity(0))
     case = dataclasses.replace(CASES["ring"], steps=100)
-    print(f"cores: {case.peers} peers, {case.steps} steps")
-    on_one, on_two = (
-        functools.partial(in_new_process, functools.partial(wall_seconds, cores[:count], case))
-        for count in (1, 2)
+    turns = in_turns(
+        functools.partial(in_new_process, functools.partial(wall_seconds, cores[:2], case)),
+        functools.partial(in_new_process, functools.partial(wall_seconds, cores[:1], case)),
+        2 * duration,
     )
-    one, two = in_turns(on_one, on_two, 2 * duration)
-    print(f"  {statistics.median(one):.1f} s on one core, {statistics.median(two):.1f} s on two")
-    return check_ratio("two / one", two, one, MAX_WALL_TIME)
+    yield compare_turns("cores", "two cores / one", case, turns, MAX_WALL_TIME, "s")
 
 
-def measure_memory() -> bool:
-    """Prints the peak memory of large runs, and returns whether it is within the limits."""
+def compare_memory() -> Iterator[Row]:
+    def peak(case: Case) -> float:
+        return measure(functools.partial(run_task, case)).gigabytes
 
-    def peak(peers: int, **settings: Any) -> int:
-        case = dataclasses.replace(CASES["ring"], peers=peers, steps=3, settings=settings)
-        return measure(functools.partial(run_task, case))[1]
+    case = dataclasses.replace(CASES["ring"], peers=10_000, steps=3)
+    yield compare_once("memory", "lockstep / allowed", case, peak(case), MAX_LOCKSTEP_GIGABYTES, 1, "GB")
 
-    lockstep = peak(10_000)
-    print(f"memory: 10,000 peers in lockstep {lockstep / 1e9:.2f} GB, limit {MAX_LOCKSTEP_MEMORY / 1e9:.2f}")
-    on_engine = functools.partial(peak, network={"in_order": False})
-    fixed = on_engine(4)
-    few, many = ((on_engine(peers) - fixed) / peers for peers in (512, 4096))
-    print(
-        f"  the engine needs {few / 1e3:.0f} kB per peer for 512 peers, and {many / 1e3:.0f} kB for 4,096: "
-        f"{many / few:.2f}, limit {MAX_MEMORY_GROWTH:.2f}",
-        flush=True,
+    case = dataclasses.replace(case, peers=4096, settings={"network": {"in_order": False}})
+    fixed = peak(dataclasses.replace(case, peers=4))
+    many, few = (
+        1e6 * (peak(dataclasses.replace(case, peers=peers)) - fixed) / peers for peers in (case.peers, 512)
     )
-    return lockstep <= MAX_LOCKSTEP_MEMORY and many <= MAX_MEMORY_GROWTH * few
+    yield compare_once(
+        "engine-memory", "4,096 peers / 512", case, many, few, MAX_MEMORY_GROWTH, "kB per peer"
+    )
 
 
-def measure_start() -> bool:
-    """Prints the cost of starting and ending, and returns whether it is about linear in the peers."""
-    print("start: CPU-ms per peer for two steps")
-    growths = []
+def compare_start() -> Iterator[Row]:
+    large, small = (dataclasses.replace(CASES["ring"], peers=peers, steps=2) for peers in (1024, 128))
     for method in "task", "function":
-        costs = []
-        for peers in 128, 1024:
-            case = dataclasses.replace(CASES["mlp-128"], peers=peers, steps=2)
-            seconds, _ = measure(functools.partial(METHODS[method], case))
-            costs.append(1e3 * seconds / peers)
-        growths.append(costs[1] / costs[0])
-        print(f"  {method:8} {costs[0]:5.1f} on 128 peers, {costs[1]:5.1f} on 1,024", flush=True)
-    return max(growths) <= MAX_GROWTH
+        many, few = (
+            1e3 * measure(functools.partial(METHODS[method], case)).seconds / case.peers
+            for case in (large, small)
+        )
+        label = "1,024 peers / 128"
+        yield compare_once(f"start-{method}", label, large, many, few, MAX_GROWTH, "CPU-ms per peer")
 
 
-def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
-    """Prints the cost of a function with a larger step, and returns whether it is within the limits."""
+def compare_own_rule(duration: float) -> Iterator[Row]:
+    case = dataclasses.replace(CASES["ring"], peers=64, steps=40)
+    turns = in_turns(
+        lambda: measure(functools.partial(run_own_rule, case)).seconds,
+        lambda: measure(functools.partial(run_plain_loop, case)).seconds,
+        2 * duration,
+    )
+    yield compare_turns("own-rule", "function / plain loop", case, turns, MAX_OWN_RULE, "CPU-s")
+
+
+def compare_overhead(peers: int = 64, steps: int = 50) -> Iterator[Row]:
     samples = steps * IMAGES_PER_BATCH
     data = {
         "images": torch.randn(samples, 1, 28, 28),
@@ -315,39 +421,48 @@ def measure_overhead(peers: int = 64, steps: int = 50) -> bool:
 
     # The baseline surrounds the simulation, so that a change in the machine's load affects both.
     baseline = cpu_seconds(train_alone)
-    simulated, memory = measure_here(
+    simulated = measure_here(
         lambda: gossamer.simulate(train_on_images, peers, params=data | {"communicate": True}, **SETTINGS)
     )
     baseline += cpu_seconds(train_alone)
-    print(f"overhead: {peers} peers, {steps} steps")
-    print(f"  without communication {baseline:6.1f} CPU-s")
-    print(f"  function              {simulated:6.1f} CPU-s, {memory / 1e9:.2f} GB")
-    print(f"  ratio: {simulated / baseline:.2f}, limit {MAX_OVERHEAD:.2f}")
-    return simulated <= MAX_OVERHEAD * baseline and memory <= MAX_MEMORY
+    for name, label, ours, other, limit, unit in (
+        ("overhead", "function / no communication", simulated.seconds, baseline, MAX_OVERHEAD, "CPU-s"),
+        ("overhead-memory", "function / allowed", simulated.gigabytes, MAX_GIGABYTES, 1, "GB"),
+    ):
+        yield Row(name, label, peers, steps, ours, other, ours / other, limit, unit)
+
+
+def compare(name: str, duration: float) -> Iterator[Row]:
+    if name in CASES:
+        return compare_methods(name, duration)
+    if name == "cores":
+        return compare_cores(duration)
+    if name == "own-rule":
+        return compare_own_rule(duration)
+    return {"memory": compare_memory, "start": compare_start, "overhead": compare_overhead}[name]()
 
 
 def main() -> int:
-    names = [*CASES, "cores", "memory", "start", "overhead"]
+    names = [*CASES, "cores", "memory", "start", "own-rule", "overhead"]  # the last one runs in this process
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--cases", nargs="+", choices=names, default=names)
     parser.add_argument("--seconds", type=float, default=10, help="how long to repeat each comparison")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="also write the rows to this file")
     arguments = parser.parse_args()
-    chosen = arguments.cases
     torch.set_num_threads(1)
     for run in METHODS.values():  # imports everything before the measurements
         run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
-    passed = [compare_methods(name, arguments.seconds) for name in CASES if name in chosen]
-    if "cores" in chosen:
-        passed.append(measure_cores(arguments.seconds))
-    if "memory" in chosen:
-        passed.append(measure_memory())
-    if "start" in chosen:
-        passed.append(measure_start())
-    if "overhead" in chosen:  # last, because it runs in this process
-        passed.append(measure_overhead())
-    return int(not all(passed))
+
+    rows = []
+    for name in sorted(arguments.cases, key=names.index):
+        for row in compare(name, arguments.seconds):
+            print(row, flush=True)
+            rows.append(row)
+    if arguments.json:
+        arguments.json.write_text(json.dumps([row.to_json() for row in rows], indent=1) + "\n")
+    return int(any(row.ratio > row.limit for row in rows))
 
 
 if __name__ == "__main__":

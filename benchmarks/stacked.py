@@ -68,8 +68,28 @@ class ChocoOnRing:
         return mixed
 
 
-def train(model: nn.Module, mix: Mixer, peers: int, steps: int, data: Data, test: Data) -> None:
-    """Trains all peers with SGD, and tests the final model of each."""
+class GradientTracker:
+    """Replaces each gradient with the estimate of the mean gradient, and mixes that too."""
+
+    def __init__(self, mix: Mixer) -> None:
+        self._mix = mix
+        self._mixed: Weights = {}
+        self._previous: Weights = {}
+
+    def __call__(self, gradients: Weights) -> Weights:
+        tracked = gradients
+        if self._previous:
+            tracked = {
+                name: self._mixed[name] + each - self._previous[name] for name, each in gradients.items()
+            }
+        self._mixed, self._previous = self._mix(tracked), gradients
+        return tracked
+
+
+def train(
+    model: nn.Module, mix: Mixer, peers: int, steps: int, data: Data, test: Data, correct: Mixer | None = None
+) -> None:
+    """Trains all peers with SGD, and tests the final model of each. ``correct`` changes the gradients."""
     weights = {name: each.detach().expand(peers, *each.shape) for name, each in model.named_parameters()}
 
     def loss(own: Weights, inputs: Tensor, labels: Tensor) -> Tensor:
@@ -78,6 +98,8 @@ def train(model: nn.Module, mix: Mixer, peers: int, steps: int, data: Data, test
     for _ in range(steps):
         batches = torch.randint(len(data[0]), (peers, BATCH_SIZE))
         gradients = torch.vmap(torch.func.grad(loss))(weights, data[0][batches], data[1][batches])
+        if correct:
+            gradients = correct(gradients)
         weights = mix({name: weights[name] - LEARNING_RATE * each for name, each in gradients.items()})
     for peer in range(peers):
         loss({name: each[peer] for name, each in weights.items()}, *test)

@@ -407,6 +407,7 @@ def test_full_disk_on_one_host():
     remote.run("sh", "-c", f"head -c 2M /dev/zero > {full}/filler; truncate -s -50K {full}/filler")
     process = start(
         *run,
+        "--resume",
         "--set=trainer.steps=9999",
         GOSSAMER_SSH=ssh().command,
         GOSSAMER_TRAINER_MIN_STEP_TIME="20ms",

@@ -9,7 +9,7 @@ import torch.distributed as dist
 
 from .._core import JOURNAL_NAME, FrameworkJob
 from .._runtime import clean_exit
-from .._runtime.errors import ConfigError, Error, FinishedJobError
+from .._runtime.errors import ConfigError, Error
 from .._runtime.peer import CONTINUES, StrPath, logger
 
 
@@ -26,7 +26,7 @@ class Job:
         asks_to_resume: Whether the script has asked to resume without naming a checkpoint.
 
     Raises:
-        FinishedJobError: The job has finished, and the script neither extends it nor asks to resume.
+        ConfigError: The job has finished, and the script neither extends it nor asks to resume.
 
     Attributes:
         checkpoint: The checkpoint to resume from, or None.
@@ -64,7 +64,7 @@ class Job:
                 clean_exit.forget_clean_exits(self._directory)
             elif not (choice or asks_to_resume) and clean_exit.has_job_finished(self._directory):
                 remedies = " or the setting force=True; to go on with that result, ask to resume from it"
-                raise FinishedJobError(
+                raise ConfigError(
                     clean_exit.describe_finished_job(os.fspath(directory), checkpoint, remedies)
                 )
             return start
@@ -159,15 +159,16 @@ def _decide(function: Callable[[], Any]) -> Any:
         try:
             outcome = [function(), None]
         except Error as error:
-            kind = type(error) if isinstance(error, ConfigError) else Error
-            outcome = [None, (kind, str(error))]
+            outcome = [None, (isinstance(error, ConfigError), str(error))]
     if dist.is_initialized():
         dist.broadcast_object_list(outcome)
     result, failure = outcome
     if failure is None:
         return result
-    kind, message = failure
-    raise kind(message)
+    is_config_error, message = failure
+    if is_config_error:
+        raise ConfigError(message)
+    raise Error(message)
 
 
 @contextlib.contextmanager

@@ -14,7 +14,7 @@ from .._core import record_at_clean_exit as _record_at_clean_exit
 from .._core import record_clean_exit_now
 from .peer import WorkerHandle
 
-_finished_jobs: set[str] = set()  # the directories of those that this process has started again
+_finished_jobs: set[str] = set()  # the directories of those that this script has started again
 
 
 class Program(enum.Enum):
@@ -53,7 +53,8 @@ def describe_finished_job(directory: str, result: str, other_remedies: str = "")
 
 def is_one_of_several_jobs(directory: str) -> bool:
     """Call for a finished job. Returns whether its script has run others, or has skipped them."""
-    _finished_jobs.add(directory)
+    if program() is Program.SCRIPT:
+        _finished_jobs.add(directory)
     return len(_finished_jobs) > 1 or Path(directory, ".exits", "several-jobs").exists()
 
 

@@ -39,7 +39,7 @@ class ConfigError(Error, ValueError):
 
 
 class FinishedJobError(ConfigError):
-    """A job that has finished was started again without more steps. It has changed no file."""
+    """A script with several jobs has started one that had already finished. It can go on with the next."""
 
 
 class PeerLostError(Error):

@@ -338,8 +338,8 @@ class ExplicitLoop:
 
         Raises:
             SystemExit: This is the last loop of a script whose job had already finished.
-            FinishedJobError: The same in a notebook, a function of ``launch()``, a framework or a script with
-                several jobs.
+            FinishedJobError: The same in a script with several jobs.
+            ConfigError: The same in a notebook, a function of ``launch()`` or a framework.
         """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
             with self._peer.guard(recoverable=False):
@@ -363,12 +363,10 @@ class ExplicitLoop:
         message = self._describe_finished_job(has_other_jobs)
         with self._peer.guard(recoverable=False):
             self._peer.leave("the job had already finished", unchanged=True)
-        if (
-            has_other_jobs
-            or self._framework_directory
-            or clean_exit.program() is not clean_exit.Program.SCRIPT
-        ):
+        if has_other_jobs:
             raise FinishedJobError(message)
+        if self._framework_directory or clean_exit.program() is not clean_exit.Program.SCRIPT:
+            raise ConfigError(message)
         if is_first:
             logger.warning("gossamer: the script ends at its last loop, because %s", message)
         raise SystemExit(0)

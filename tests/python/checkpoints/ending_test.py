@@ -147,7 +147,7 @@ print("exported")
 """
     done = subprocess.run([sys.executable, "-c", 2 * cell], capture_output=True, text=True)
     assert done.stdout.count("exported") == 1
-    assert f"FinishedJobError: the job in {Path.cwd()}/out has already finished" in done.stderr
+    assert f"ConfigError: the job in {Path.cwd()}/out has already finished" in done.stderr
 
 
 def save_in_plain_loop(steps, **settings):

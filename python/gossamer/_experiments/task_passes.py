@@ -129,7 +129,7 @@ class TaskPasses:
             inputs,
             self._samples.targets(rows),
         )
-        result: _Result = torch.vmap(lambda *own: one_pass(*own, state), randomness="different")(*arguments)
+        result: _Result = torch.vmap(one_pass, (0, 0, 0, 0, None), randomness="different")(*arguments, state)
         return result
 
     def _backward(

@@ -120,7 +120,7 @@ def test_refuses_different_runs_with_equal_labels(query):
 
 
 def test_saved_sweep_keeps_labels_that_look_like_equal_numbers(tmp_path):
-    (tmp_path / "trials").mkdir()
+    (tmp_path / "trials" / ("0" * 32)).mkdir(parents=True)
     rows = pandas.concat([sweep_rows(1.0, version="1.1"), sweep_rows(2.0, version="1.10")])
     rows.to_csv(tmp_path / "results.csv", index=False)
     assert list(plot.table(tmp_path, "loss").values.version) == ["1.1", "1.10"]

@@ -351,7 +351,7 @@ class Sweep:
 def _to_table(rows: list[dict[str, Any]], labels: Iterable[str]) -> pandas.DataFrame:
     """Keeps the values of the columns ``labels`` apart. pandas rounds large integers among floats."""
     table = pandas.DataFrame(rows)
-    for name in labels:
+    for name in table.columns.intersection(list(labels)):
         given = pandas.Series([row.get(name) for row in rows], dtype=object)
         if not given.map(label).equals(table[name].map(label)):
             table[name] = given

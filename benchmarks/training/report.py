@@ -1,6 +1,7 @@
 """Formats the results as Markdown tables and figures."""
 
 import statistics
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -85,7 +86,8 @@ def _runs(watch: Stopwatch, name: str) -> dict[str, Run]:
     return {method: watch.runs[name, method] for method in METHODS if (name, method) in watch.runs}
 
 
-def _title(watch: Stopwatch, name: str) -> str:
+def describe(watch: Stopwatch, name: str) -> str:
+    """Returns what distinguishes the hosts and links of a scenario."""
     scenario = watch.scenarios[name]
     if len(scenario.slowdowns) > 1:
         times = " : ".join(f"{slowdown:g}" for slowdown in (1, *scenario.slowdowns))
@@ -127,7 +129,7 @@ def _link_table(watch: Stopwatch, name: str) -> str:
         )
     compute = watch.pace(name) or watch.compute_seconds(watch.scenarios[name].case)
     title = (
-        f"{name} ({_title(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
+        f"{name} ({describe(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
         f" Bytes are per parameter and step. A step without communication takes {1000 * compute:.0f} ms."
     )
     return _table(title, list(rows[0]), [list(row.values()) for row in rows])
@@ -151,7 +153,7 @@ def _disturbance_table(watch: Stopwatch, name: str) -> str:
             }
         )
     title = (
-        f"{name} ({_title(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
+        f"{name} ({describe(watch, name)}): time to a loss of {target:.3f} (DDP's final loss + {MARGIN:g})."
         f" A forward and backward pass takes {1000 * watch.pace(name):.0f} ms."
     )
     return _table(title, list(rows[0]), [list(row.values()) for row in rows])
@@ -211,9 +213,9 @@ def _draw(panels: dict[str, dict[str, Run]], target: float, path: Path) -> None:
         figure.savefig(path.with_suffix(".png"), dpi=150)
 
 
-def draw(watch: Stopwatch, directory: Path) -> None:
+def draw(watch: Stopwatch, directory: Path, links: Sequence[str] = LINKS) -> None:
     """Plots the loss over time in ``time-to-loss``, ``stragglers`` and ``unequal``, as SVG and PNG."""
-    for figure, scenarios in ("time-to-loss", LINKS), ("stragglers", DISTURBANCES), ("unequal", ("unequal",)):
+    for figure, scenarios in ("time-to-loss", links), ("stragglers", DISTURBANCES), ("unequal", ("unequal",)):
         if names := [name for name in scenarios if _runs(watch, name)]:
-            panels = {_title(watch, name): _runs(watch, name) for name in names}
+            panels = {describe(watch, name): _runs(watch, name) for name in names}
             _draw(panels, watch.target(names[0]), directory / figure)

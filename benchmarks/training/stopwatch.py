@@ -30,7 +30,7 @@ from .quality import CASES, Case, batches, load, tune
 from .timing import launch_on_hosts, sent_bytes
 
 MARGIN = 0.05  # the target loss, above DDP's final loss
-SEED = 1
+TUNING_SEED = 1
 SNAPSHOT_STEPS = DILOCO_PERIOD  # so that DiLoCo is evaluated right after its outer steps
 FAST_MEGABITS = 5000
 WAITING_SHARE = 0.8  # of a step of DDP with the bf16 hook, on the slow link
@@ -56,6 +56,7 @@ class Scenario:
     slowdowns: tuple[float, ...] = ()  # of the last paced hosts
     pause_interval: float = 0  # mean seconds between the pauses of each paced host; 0 for none
     reference: str = "fast"  # the scenario with this case in which DDP sets the target, and methods are tuned
+    seed: int = TUNING_SEED  # of the initial weights and the batches
 
 
 _LINK_METHODS = "default", "ddp-bf16", "torchft", "streaming", "fp8", "powersgd"
@@ -88,6 +89,10 @@ SCENARIOS = {  # in the order in which they run
     ),
     "unequal-reference": Scenario(CASES["unequal-gpt"], (), reference="unequal-reference"),
 }
+
+
+def with_seed(scenarios: dict[str, Scenario], seed: int) -> dict[str, Scenario]:
+    return {name: dataclasses.replace(scenario, seed=seed) for name, scenario in scenarios.items()}
 
 
 class Hyperparameters(NamedTuple):
@@ -216,12 +221,12 @@ class _Job:
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
         signal.alarm(HANG_SECONDS)
         workload, scenario, case = self.workload, self.scenario, self.scenario.case
-        torch.manual_seed(SEED)
+        torch.manual_seed(scenario.seed)
         model = workload.make_model()
         parameters, snapshots = list(model.parameters()), self.snapshots[index]
         # Page faults of the new process are not part of training.
         snapshots.zero_()
-        workload.loss(model, *next(batches(case, SEED, index, self.hosts))).backward()
+        workload.loss(model, *next(batches(case, scenario.seed, index, self.hosts))).backward()
         model.zero_grad()
         slowdowns = (1,) * case.peers + scenario.slowdowns
         pace = self.pace / workload.batch_size * slowdowns[index - case.peers]
@@ -246,10 +251,10 @@ class _Job:
             workload.max_norm,
             workload.batch_size,
         )
-        stream, steps = batches(case, SEED, index, self.hosts), 0
+        stream, steps = batches(case, scenario.seed, index, self.hosts), 0
         with self.method.start(rank, **self.options) as loop:
             if gossip := loop.balanced:  # each rank reads a stream of its own, which needs no collective
-                whole = batches(case, SEED + index, 0, 1)
+                whole = batches(case, scenario.seed + index, 0, 1)
                 stream = ([tensor[: gossip.micro_batches] for tensor in batch] for batch in whole)
             self.barrier.wait()
             cpu_start = time.process_time()
@@ -374,6 +379,8 @@ class Stopwatch:
         option = METHODS[method].option
         if not option:
             return Hyperparameters(scenario.case.lr)
+        if scenario.seed != TUNING_SEED:
+            return Stopwatch(self._cache, with_seed(self.scenarios, TUNING_SEED))._tune(name, method)
         best = Hyperparameters(scenario.case.lr / 2, option)  # the second trial has DDP's learning rate
         visited = set()
         while best not in visited:
@@ -442,7 +449,7 @@ class Stopwatch:
         pace, megabits = self.pace(name), self.megabits(name)
         case = dataclasses.replace(self.scenarios[name].case, lr=chosen.lr)
         scenario = dataclasses.replace(self.scenarios[name], case=case, megabits=megabits)
-        key = [name, *dataclasses.astuple(case), megabits, scenario.round_trip_ms, pace, stop]
+        key = [name, *dataclasses.astuple(case), megabits, scenario.round_trip_ms, pace, stop, scenario.seed]
         key += chosen.option or []
         if time.monotonic() >= self._deadline and not self._cache.path(method, key).exists():
             raise _TimeIsUpError

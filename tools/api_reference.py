@@ -38,7 +38,14 @@ SECTIONS = {
     "Topologies": ["Topology", "Links", "Neighbours"],
     "Utilities": ["launch", "simulate", "sweep", "Task", "Peer", "partition", "results", "Results"],
     "Figures and tables": ["plot"],
-    "Exceptions": ["Error", "ConfigError", "PeerLostError", "QueueFullError", "SourceLostError"],
+    "Exceptions": [
+        "Error",
+        "ConfigError",
+        "FinishedJobError",
+        "PeerLostError",
+        "QueueFullError",
+        "SourceLostError",
+    ],
 }
 # Users cannot import these names, so the page shows what they stand for. `Source` contains `StrPath`.
 ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experiments.columns.PROGRESS"]

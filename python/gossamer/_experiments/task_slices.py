@@ -14,7 +14,7 @@ from concurrent import futures
 import torch
 
 # The weights and inputs of a slice. On a CPU, they should stay in the cache. A GPU needs few, large kernels.
-_CPU_ELEMENTS = 2**20
+_CPU_ELEMENTS = 2**21
 _GPU_ELEMENTS = 2**26
 
 
@@ -58,6 +58,8 @@ class SliceRunner:
     def _divide(self, peers: int, elements: int) -> list[slice]:
         limit = max((_CPU_ELEMENTS if self._is_on_cpu else _GPU_ELEMENTS) // elements, 1)
         count = -(-peers // limit)
+        if count > 1:
+            count = min(count + count % 2, peers)  # an odd one would leave a core idle
         bounds = [peers * index // count for index in range(count + 1)]
         return list(itertools.starmap(slice, itertools.pairwise(bounds)))
 

@@ -61,7 +61,7 @@ class Bubble final : public Mixer {
 Algorithm bubble_algorithm() {
   return {.name = "bubble",
           .summary = "Every peer moves towards its furthest neighbour.",
-          .source = "the example in docs/concepts/algorithms.md",
+          .source = "the example in CONTRIBUTING.md",
           .weights = Weights::doubly,
           .needs_full_vector = true,
           .options = {&kReach, 1},

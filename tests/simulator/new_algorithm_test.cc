@@ -1,5 +1,5 @@
 // Adding an algorithm with its own option takes one file, bubble.cc, and one registration line. That file is
-// also the example in docs/concepts/algorithms.md.
+// also the example in CONTRIBUTING.md.
 #include <gtest/gtest.h>
 
 #include <algorithm>
@@ -68,7 +68,7 @@ TEST(Bubble, MatchesDocumentation) {
   const char* root = std::getenv("SOURCE_ROOT");
   if (root == nullptr) GTEST_SKIP() << "SOURCE_ROOT is not set; meson test sets it";
   const std::string source = read_file(std::string(root) + "/tests/simulator/bubble.cc").value();
-  const std::string page = read_file(std::string(root) + "/docs/concepts/algorithms.md").value();
+  const std::string page = read_file(std::string(root) + "/CONTRIBUTING.md").value();
   EXPECT_NE(page.find("```cpp\n" + source + "```"), std::string::npos);
 }
 

@@ -10,10 +10,12 @@ from torch import Tensor
 
 from .._comm.tensors import local
 from .optimizer_set import OptimizerSet
-from .optimizers import parameters_of, weight_copies_of
+from .optimizers import parameters_of, traits_of, weight_copies_of
 
 # A parameter group, the key of one of its flags, and a value.
 Mode = tuple[dict[str, Any], str, bool]
+
+_NOTHING_TO_FOLLOW = contextlib.nullcontext()
 
 
 class WeightCopies:
@@ -45,8 +47,11 @@ class WeightCopies:
 
         Meanwhile, each copy holds its difference to the parameter, so this needs no memory.
         """
-        pairs = self.pairs()
-        return self._following(pairs) if pairs else contextlib.nullcontext()
+        for optimizer in self._optimizers.updaters:  # a step calls this several times, and few have copies
+            traits = traits_of(optimizer)
+            if traits and traits.weight_copy:
+                return self._following(self.pairs())
+        return _NOTHING_TO_FOLLOW
 
     @contextlib.contextmanager
     def _following(self, pairs: list[tuple[Tensor, Tensor]]) -> Iterator[None]:

@@ -146,11 +146,13 @@ class OptimizerSet:
 
     def parts(self, optimizer: Optimizer) -> list[Optimizer]:
         """Returns the parts of a container that train the model, or nothing for any other optimizer."""
-        if optimizer not in self._parts:
+        parts = self._parts.get(optimizer)
+        if parts is None:
             self._parts[optimizer] = []  # ends the search if a part refers back to its container
             found = [part for part in parts_of(optimizer) if self.indices(part)]
-            self._parts[optimizer] = [part for part in found if optimizer not in self._descendants(part)]
-        return self._parts[optimizer]
+            parts = [part for part in found if optimizer not in self._descendants(part)]
+            self._parts[optimizer] = parts
+        return parts
 
     def _descendants(self, optimizer: Optimizer) -> list[Optimizer]:
         found = []
@@ -168,8 +170,7 @@ class OptimizerSet:
 
     def trains_model(self, optimizer: Optimizer) -> bool:
         """Returns whether any of the optimizer's parameters is in the flat vector."""
-        known = self._comm.flat.index
-        return any(id(p) in known for group in optimizer.param_groups for p in group["params"])
+        return not self._comm.flat.index.keys().isdisjoint(map(id, parameters_of(optimizer)))
 
     def key(self, optimizer: Optimizer) -> str:
         """Identifies an optimizer by its class and parameters."""

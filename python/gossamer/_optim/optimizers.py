@@ -288,7 +288,15 @@ def weight_copies_of(optimizer: Optimizer) -> dict[Tensor, Tensor]:
 
 def is_hooked_wrapper(optimizer: object) -> bool:
     """Returns whether ``step()`` may run hooks although an inner optimizer has the state and steps."""
-    return any(is_instance(optimizer, name) for name in _HOOKED_WRAPPERS)
+    kind: Any = type(optimizer)
+    return _is_hooked_wrapper_class(kind)
+
+
+@functools.lru_cache(maxsize=64)
+def _is_hooked_wrapper_class(kind: type) -> bool:
+    """The answer cannot change, because a library is loaded before any subclass of its classes exists."""
+    wrappers = filter(None, map(loaded_class, _HOOKED_WRAPPERS))
+    return issubclass(kind, tuple(wrappers))
 
 
 def unwrap_optimizers(optimizer: Any) -> list[Optimizer]:
@@ -357,7 +365,10 @@ def _held_optimizers(owner: object) -> list[Optimizer]:
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     """Returns an optimizer's parameters in the order that its ``state_dict()`` uses."""
-    return [parameter for group in optimizer.param_groups for parameter in group["params"]]
+    parameters: list[Tensor] = []
+    for group in optimizer.param_groups:
+        parameters += group["params"]
+    return parameters
 
 
 def _check_decay(value: Any) -> WeightDecay:

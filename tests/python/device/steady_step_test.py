@@ -3,6 +3,7 @@
 import collections
 import os
 import sys
+import traceback
 
 import pytest
 import torch
@@ -20,6 +21,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not FAKE_GPUS, reason="needs t
 fake_gpus = sys.modules.get("fake_gpus")
 
 STEADY = INSPECTED_STEPS + 2  # the first step without periodic work or thorough checks
+WAITS = {"_wait", "_while_blocked"}  # how often these poll depends on the other processes
 
 
 class Matrix(nn.Module):
@@ -102,7 +104,8 @@ def test_each_tensor_adds_few_calls(layout, limit):
         def note(frame, event, _):
             code = frame.f_code
             if event == "call" and code.co_filename.startswith(package) and code.co_name[0] != "<":
-                entered[code.co_name] += 1
+                if WAITS.isdisjoint(caller.f_code.co_name for caller, _ in traceback.walk_stack(frame)):
+                    entered[code.co_name] += 1
 
         for number, step in steps(node, layout, STEADY + 1, tensors):
             sys.setprofile(note if number == STEADY else None)

@@ -134,6 +134,7 @@ def test_process_that_leaves_fails_the_later_barriers_only(way, tmp_path):
 def test_signal_interrupts_a_barrier_which_then_fails_for_the_late_process(tmp_path):
     def run():
         group = connect("aa")
+        group.barrier()  # both are done with Gloo
         if rank() == 1:
             wait_for(tmp_path / "interrupted")
             with pytest.raises(gossamer.PeerLostError):

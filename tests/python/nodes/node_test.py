@@ -155,6 +155,28 @@ def test_gathers_mixed_segments_in_their_own_types(monkeypatch):
     launch(run, 3)
 
 
+@pytest.mark.long
+@pytest.mark.parametrize("sharded", [False, True])
+def test_exchange_follows_parameters_that_move(sharded):
+    """The views of shards and of 16-bit slices are kept between steps."""
+
+    def fit(node, moves):
+        model = shard(mlp(), node) if sharded else mlp().bfloat16()
+        with join(model, optimizer := sgd(model), node_group=node):
+            for step in range(6):
+                if moves and step == 3:
+                    for parameter in model.parameters():
+                        local(parameter).share_memory_()
+                train(model, optimizer, 1, step)
+            return [local(parameter).tolist() for parameter in model.parameters()]
+
+    def run():
+        node = gossamer.node_group(2)
+        assert fit(node, moves=True) == fit(node, moves=False)
+
+    launch(run, 4)
+
+
 @pytest.mark.long_except("unwrapped")
 @pytest.mark.parametrize("wrap", [unwrapped, shard])
 def test_averages_combine_small_tensors(wrap):

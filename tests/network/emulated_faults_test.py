@@ -1,7 +1,7 @@
 """Compares the cost of a crash, a suspension and an evaluation in the simulator with real runs.
 
 The real peers run in network namespaces with shaped links. The simulated ones train a sixteenth of the model
-under `emulated_model`. With `-s`, the test prints the table of docs/reference/simulator.md.
+under `emulated_model`. With `-s`, the test prints both times.
 """
 
 import contextlib

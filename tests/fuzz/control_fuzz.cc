@@ -79,7 +79,7 @@ void session_message(const std::string& bytes) {
       require(Barrier(1, kPeers).receive(0, reply.topic, reply.bytes).has_value());
   }
   ControlAllReduce coordinator(0, [](PeerId, Incarnation) { return true; });
-  coordinator.begin({0, 1}, {1, 1}, "");
+  coordinator.begin({0, 1}, std::vector<Incarnation>{1, 1}, "");
   if (coordinator.receive(1, bytes)) {
     if (const auto values = coordinator.take_values()) coordinator.decide(values->at(1));
     for (const auto& [to, reply] : coordinator.take_messages())

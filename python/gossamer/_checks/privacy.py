@@ -23,7 +23,10 @@ def is_private(comm: Communicator) -> bool:
     """Returns whether Opacus has marked a parameter, and there are other processes to keep it from."""
     if "opacus" not in sys.modules or comm.world_size == 1:
         return False
-    return any(hasattr(p, "grad_sample") or hasattr(p, "summed_grad") for p in comm.flat.parameters)
+    for parameter in comm.flat.parameters:  # a generator would cost a call for each in every step
+        if hasattr(parameter, "grad_sample") or hasattr(parameter, "summed_grad"):
+            return True
+    return False
 
 
 def require_local_gradients(comm: Communicator) -> None:

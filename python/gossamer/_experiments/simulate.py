@@ -31,7 +31,7 @@ from .._core import (
     exit_code,
 )
 from .._core import SimulatedProcess as NativeSimulatedProcess
-from .._runtime import rng
+from .._runtime import rng, rng_swap
 from .._runtime.errors import ConfigError, Error, PeerLostError, to_core, use_peer_names
 from .._runtime.peer import StrPath, WorkerHandle, close_at_exit, reject_in_simulation
 from .._runtime.validate import load_network
@@ -196,7 +196,7 @@ class SimulatedProcess:
         self.error: BaseException | None = None
         self.location: str | None = None
         self._simulation = simulation
-        self._state: tuple[dict[str, Any], WorkerHandle | None, TextIO, TextIO] | None = None
+        self._state: tuple[rng_swap.Generators, WorkerHandle | None, TextIO, TextIO] | None = None
 
     @property
     def shared(self) -> dict[type, Any]:
@@ -248,11 +248,11 @@ class SimulatedProcess:
         if previous is self:
             return
         if isinstance(previous, SimulatedProcess):
-            previous._state = rng.get_state(), WorkerHandle._current, sys.stdout, sys.stderr
+            previous._state = rng_swap.take(), WorkerHandle._current, sys.stdout, sys.stderr
         state = self._state or self._simulation.initial_state
         generators, WorkerHandle._current, sys.stdout, sys.stderr = state
         WorkerHandle.simulated = self
-        rng.set_state(generators)
+        rng_swap.put(generators)
         if self._state is None:
             rng.branch(self.core.index)  # as in launch()
         os.environ["RANK"] = os.environ["GOSSAMER_RANK"] = str(self.core.rank)
@@ -299,7 +299,7 @@ class _Simulation:
     def run(self, status: _StatusLine) -> dict[int, Any]:
         """Returns the function's values by rank. The caller's thread only waits, so that it sees Ctrl-C."""
         rng.seed(self.arguments.seed)
-        self.initial_state = rng.get_state(), None, sys.stdout, sys.stderr
+        self.initial_state = rng_swap.take(), None, sys.stdout, sys.stderr
         scheduler = threading.Thread(target=self._schedule, name="gossamer simulator", daemon=True)
         try:
             scheduler.start()

@@ -5,6 +5,7 @@ table as JSON, and the tensors' bytes. The table gives each tensor's ``data_offs
 safetensors, except that it has gaps for alignment. Checkpoints contain messages, so it must stay readable.
 """
 
+import functools
 import json
 import re
 from collections.abc import Mapping
@@ -27,6 +28,9 @@ _LARGE_TENSOR_BYTES = 64 << 10
 _ALIGNMENT = 64
 _LENGTH_BYTES = 8
 _DLPACK_TYPES = {torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.int64}
+# A training loop repeats a few headers, and parsing one takes longer than copying a small model.
+REMEMBERED_HEADERS = 16
+REMEMBERED_HEADER_BYTES = 64 << 10
 _LINE_END = re.compile(b"\n")  # JSON escapes any other line break
 
 
@@ -75,6 +79,26 @@ def as_tensor(message: Message) -> Tensor:
     return torch.from_numpy(message)
 
 
+def _parse_table(text: bytes, start: int, size: int) -> Mapping[str, tuple[int, int]]:
+    """Returns each tensor's range in a message of ``size`` bytes, whose table ends at ``start``."""
+    check_json_depth(text)
+    ranges = {}
+    for name, entry in json.loads(text.decode()).items():
+        first, last = entry["data_offsets"]
+        ranges[name] = start + first, start + last
+    end = start
+    for first, last in sorted(ranges.values()):
+        if not end <= first < last:
+            raise ValueError("its tensors overlap")
+        end = last
+    if end != size:
+        raise ValueError(f"it has {size} bytes instead of {end}")
+    return ranges
+
+
+_remembered_table = functools.lru_cache(REMEMBERED_HEADERS)(_parse_table)
+
+
 class FramedTensors:
     """The tensors of a message, which may be hostile. Each has a storage of its own.
 
@@ -87,23 +111,14 @@ class FramedTensors:
     """
 
     def __init__(self, message: Message, line: bytes) -> None:
-        self._ranges: dict[str, tuple[int, int]] = {}
+        self._ranges: Mapping[str, tuple[int, int]] = {}
         table_start = len(line) + 1 + _LENGTH_BYTES
         if len(message) <= len(line) + 1:
             return
         start = table_start + int.from_bytes(message[len(line) + 1 : table_start], "little")
         text = bytes(message[table_start:start])
-        check_json_depth(text)
-        for name, entry in json.loads(text.decode()).items():
-            first, last = entry["data_offsets"]
-            self._ranges[name] = start + first, start + last
-        end = start
-        for first, last in sorted(self._ranges.values()):
-            if not end <= first < last:
-                raise ValueError("its tensors overlap")
-            end = last
-        if end != len(message):
-            raise ValueError(f"it has {len(message)} bytes instead of {end}")
+        parse = _remembered_table if len(text) <= REMEMBERED_HEADER_BYTES else _parse_table
+        self._ranges = parse(text, start, len(message))
         self._message = message
         self._bytes = as_tensor(message)
 

@@ -5,6 +5,7 @@ import collections
 import contextlib
 import copy
 import dataclasses
+import functools
 import json
 import math
 import pathlib
@@ -19,7 +20,7 @@ from torch.utils._pytree import tree_leaves
 
 from .._core import ErrorCode, check_announced_size, check_json_depth, join_pieces
 from .._runtime.errors import ConfigError, Error, printable
-from .framing import FramedTensors, Message, first_line, frame
+from .framing import REMEMBERED_HEADER_BYTES, REMEMBERED_HEADERS, FramedTensors, Message, first_line, frame
 from .tensors import from_bytes, is_opaque, is_sharded, local
 
 _SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple, "set": set}
@@ -84,6 +85,9 @@ def from_json(text: bytes) -> Any:
         raise MalformedError(f"the data is corrupt: {error}") from None
 
 
+_remembered_json = functools.lru_cache(REMEMBERED_HEADERS)(from_json)  # a Decoder only reads the result
+
+
 def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     """Converts ``value`` to a JSON scalar or a ``[type, ...]`` list.
 
@@ -95,6 +99,8 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     Raises:
         ConfigError: The value contains an unsupported type.
     """
+    if type(value) is Tensor and value.layout is torch.strided:  # most values are, so it comes first
+        return _encode_strided(value.data, path, tensors)
     if isinstance(value, numpy.generic):
         value = value.item()
     if value is None or isinstance(value, bool | int | float | str):
@@ -104,11 +110,7 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
     if isinstance(value, Tensor) and is_opaque(value):
         return _encode_subclass(value, path, tensors)
     if isinstance(value, Tensor) and value.layout == torch.strided:
-        while path in tensors:
-            path += "_"
-        tensor = local(value)
-        tensors[path] = tensor
-        return ["tensor", path, str(tensor.dtype), list(tensor.shape), tensor.device.type]
+        return _encode_strided(local(value), path, tensors)
     if isinstance(value, Tensor) and str(value.layout) in _SPARSE_LAYOUTS:
         coo = value.detach().to_sparse_coo().coalesce()
         return ["sparse", str(value.layout), encode([coo.indices(), coo.values(), coo.shape], path, tensors)]
@@ -138,6 +140,13 @@ def encode(value: Any, path: str, tensors: dict[str, Tensor]) -> Any:
         f"cannot serialize {path} of type {type(value).__name__}; convert it to tensors, numbers, strings, "
         "lists and dicts, for example with its state_dict()"
     )
+
+
+def _encode_strided(tensor: Tensor, path: str, tensors: dict[str, Tensor]) -> Any:
+    while path in tensors:
+        path += "_"
+    tensors[path] = tensor
+    return ["tensor", path, str(tensor.dtype), list(tensor.shape), tensor.device.type]
 
 
 def class_path(value: object) -> str:
@@ -190,10 +199,10 @@ class Decoder:
 
     def _value(self, node: Any, devices: Mapping[str, torch.device]) -> Any:
         match node:
-            case None | bool() | int() | float() | str():
-                return node
             case ["tensor", str(name), dtype, list(shape), origin]:
                 return self._tensor(name, _DTYPES[dtype], torch.Size(shape), devices.get(origin, _CPU))
+            case None | bool() | int() | float() | str():
+                return node
             case ["sparse", layout, parts]:
                 indices, values, shape = self._value(parts, devices)
                 return _sparse_tensor(indices, values, torch.Size(shape), _SPARSE_LAYOUTS[layout])
@@ -301,7 +310,7 @@ def loads(message: Message, is_foreign: bool = False) -> Any:
     Tensors are returned on the CPU. The large ones of a message that is an array take over its memory.
     """
     line = first_line(message)
-    node = from_json(line)
+    node = _remembered_json(line) if len(line) <= REMEMBERED_HEADER_BYTES else from_json(line)
     with _rejecting_malformed():
         tensors = FramedTensors(message, line)
     return Decoder(tensors.read, is_foreign).decode(node, {})

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
 _BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
 _AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in LOCAL}
+_IS_COMPLETE = " is complete"  # a temporary column
 _TIME_WINDOWS = 20
 # The config keys and sections in which the repetitions of an experiment may differ. The graph has a label.
 _INCIDENTAL = ("name.", "seed.", "seeds.", "topology.", "checkpoint.", "control.", "report.", "transport.")
@@ -175,11 +176,24 @@ def _mean_records(
     for name in metrics.columns.difference(["peer", *PROGRESS, *COUNTERS, "consensus_distance"]):
         metrics[name] = metrics[name].mask(is_excluded)
     metrics[EXCLUDED] = is_excluded.astype(float)
+    metrics[_IS_COMPLETE] = _are_complete(run["config"], records).astype(float)
     finished = peers.query("finished").set_index("peer")
-    local = list(_local_results(peers))
+    # A name such as `distance` has a suffix only among the final results, which have a column of that name.
+    local = {each for name in _local_results(peers) for each in (name, name.removesuffix(LOGGED))}
     if _is_asynchronous(run["config"]):
         return _mean_by_time(metrics, set(finished.index), local)
     return _mean_by_step(metrics, finished, run["steps"], local)
+
+
+def _are_complete(config: dict[str, Any], records: pandas.DataFrame) -> pandas.Series:
+    """Returns whether each record has all measurements of its step, so that a missing one was NaN.
+
+    A rule's peers all report the same names, and a task's evaluation computes all metrics. A function can log
+    each name at other steps.
+    """
+    is_task = config.get("trainer.task") == "pytorch"
+    is_rule = is_task and config["algorithm"] == "custom"
+    return (records.reindex(columns=list(LOCAL)).notna().any(axis=1) & is_task) | is_rule
 
 
 def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collection[str]) -> pandas.DataFrame:
@@ -189,7 +203,7 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collect
     of a local model therefore counts until its peer has the next one, is excluded, or has left without
     finishing.
     """
-    rows = records.groupby(level=0).mean().drop(columns=EXCLUDED)
+    rows = records.groupby(level=0).mean().drop(columns=[EXCLUDED, _IS_COMPLETE])
     has_left = records["seconds"].unstack().bfill().isna()
     has_left.loc[:, has_left.columns.isin(finished)] = False
     has_left |= records[EXCLUDED].unstack().ffill() > 0
@@ -197,7 +211,8 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collect
     for name in list(rows):
         if name not in common and not name.startswith(AVERAGED_PREFIX):
             latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
-            latest = latest.where(rows[name].notna(), axis=0)
+            is_undefined = records[name].isna() & (records[_IS_COMPLETE] > 0)
+            latest = latest.mask(is_undefined.unstack(fill_value=False)).where(rows[name].notna(), axis=0)
             rows[name] = latest.mean(axis=1)
             if name in local:
                 rows = rows.assign(**spreads_of(name, latest, records.columns))

@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map
+from torch.utils._pytree import tree_map, tree_map_only
 
 from .._core import TestRows
 from .._runtime.errors import Error
@@ -84,10 +84,11 @@ class TaskTester:
             outputs = predict_all(lambda batch: self._module(self._transform(samples.inputs(batch))), rows)
             targets = samples.targets(rows)
             counts = _count_correct(outputs, targets).tolist()
+            kept = _copy(outputs) if self._task.metrics else ()
             loss = self._task.loss(outputs, targets.clone()).item()
         except Exception as error:
             raise Error(f"the task failed on a test batch: {describe_error(error)}") from error
-        return _basic_scores(loss, counts) | self._measure(outputs, targets)
+        return _basic_scores(loss, counts) | self._measure(kept, targets)
 
     def _evaluate_stacked(self, state: Tensors, samples: SampleSet, rows: Tensor) -> list[Scores] | None:
         """Returns None if the model must run in plain PyTorch, which then also reports any bug."""
@@ -98,7 +99,8 @@ class TaskTester:
         def evaluate(state: Tensors, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor, Any]:
             outputs = self._model.call(module, state, self._transform(inputs))
             counts = _count_correct(outputs, targets)
-            return self._task.loss(outputs, targets.clone()), counts, outputs if self._task.metrics else ()
+            kept = _copy(outputs) if self._task.metrics else ()
+            return self._task.loss(outputs, targets.clone()), counts, kept
 
         before = None if self._has_stacked else SharedState(model=module)
         rows = rows.to(self._model.device)
@@ -128,7 +130,7 @@ class TaskTester:
 
 def _apply_metric(name: str, metric: Callable[[Any, Tensor], Any], outputs: Any, targets: Tensor) -> float:
     try:
-        return float(metric(outputs, targets.clone()))  # the peers may share the targets
+        return float(metric(_copy(outputs), targets.clone()))  # the peers may share the targets
     except Exception as error:
         raise Error(f"the task's metric {name} did not return a number: {describe_error(error)}") from error
 
@@ -146,6 +148,11 @@ def _count_correct(outputs: Any, targets: Tensor) -> Tensor:
 def _basic_scores(loss: float, counts: list[int]) -> Scores:
     correct, labelled = counts
     return {"test_loss": loss, "accuracy": correct / labelled if labelled else math.nan}
+
+
+def _copy(outputs: Any) -> Any:
+    """The loss or a metric may change its arguments in place, which the next metric must not see."""
+    return tree_map_only(Tensor, Tensor.clone, outputs)
 
 
 def _index(tensors: Any, peers: int | slice) -> Any:

@@ -53,7 +53,8 @@ class GossipLinks:
     def average(self, values: Sequence[Tensor]) -> list[Tensor]:
         plan, rank = AllReduce(self._peers), self._rank
         shifts = [plan.start(rank, value.numel()) for value in values]
-        sums = [value.flatten().cpu().roll(-shift) for value, shift in zip(values, shifts, strict=True)]
+        shares = [value.flatten().cpu() / self._peers for value in values]  # a sum could overflow float16
+        sums = [share.roll(-shift) for share, shift in zip(shares, shifts, strict=True)]
 
         def blocks(first: int, count: int) -> list[Tensor]:
             bounds = rank + first, rank + first + count
@@ -78,7 +79,7 @@ class GossipLinks:
             ):
                 own.copy_(theirs)
         return [
-            (total.roll(shift) / self._peers).view(value.shape).to(value.device)
+            total.roll(shift).view(value.shape).to(value.device)
             for total, shift, value in zip(sums, shifts, values, strict=True)
         ]
 

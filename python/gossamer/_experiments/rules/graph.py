@@ -62,7 +62,10 @@ class Graph:
 
     def mix(self, table: Tensor, rows: Tensor) -> Tensor:
         """Returns the peers' weighted sums, given that peer ``j`` has the value ``table[rows[j]]``."""
-        flat = table.reshape(len(table), -1)
+        # Rounded to 16 bits, the weights would not sum to 1, and each step would scale the values.
+        flat = table.reshape(len(table), -1).to(
+            torch.float64 if table.dtype == torch.float64 else torch.float32
+        )
         with torch.autocast(table.device.type, enabled=False):
             if self.is_complete:  # elsewhere, a dense product would spread a NaN to peers that do not get it
                 ranks, weights = self.padded_terms
@@ -76,7 +79,7 @@ class Graph:
                     mode="sum",
                     per_sample_weights=weights.to(flat.dtype),
                 )
-        return sums.view(len(sums), *table.shape[1:])
+        return sums.view(len(sums), *table.shape[1:]).to(table.dtype)
 
     def _tensor(self, array: numpy.typing.NDArray[numpy.generic]) -> Tensor:
         return torch.from_numpy(array).to(self._device)

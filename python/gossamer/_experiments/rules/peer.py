@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Literal, NamedTuple, get_args
 
@@ -141,6 +142,12 @@ class Peer:
         """
         if not (fill is None or isinstance(fill, int | float) or (isinstance(fill, str) and fill == "own")):
             raise ConfigError(f'fill must be a number or "own", got a {type(fill).__name__}')
+        tensors = self._to_tensors("neighbours", values)
+        for tensor in tensors:
+            if isinstance(fill, int | float) and not _can_hold(tensor.dtype, fill):
+                raise ConfigError(
+                    f'a value of {tensor.dtype} cannot have the `fill` {fill}; use another one, or "own"'
+                )
 
         def gather(parts: Sequence[Part]) -> list[Tensor]:
             if fill is None and not self._peers.graph.is_regular:
@@ -150,9 +157,9 @@ class Peer:
                 )
             return self._peers.neighbours(parts, None if isinstance(fill, str) else fill)
 
-        return self._send(gather, self._to_tensors("neighbours", values))
+        return self._send(gather, tensors)
 
-    def fetch(self, *values: Value, ranks: Tensor | Sequence[int] | int) -> Any:
+    def fetch(self, *values: Value, ranks: Tensor | Sequence[Tensor | int] | int) -> Any:
         """Returns the values of the peers that this one picks, whatever the graph.
 
         Each pick costs a request and a reply. Picking the same peer again, or this one, costs nothing.
@@ -161,7 +168,7 @@ class Peer:
             values: What this peer gives to those that pick it.
             ranks: Integers of any shape, with which the shape of each result begins.
         """
-        picks = torch.as_tensor(ranks, device=self._model.device)
+        picks = _stack_ranks(ranks, self._model.device)
         if picks.is_floating_point() or picks.dtype == torch.bool:
             raise ConfigError(f"the ranks of peer.fetch() must be integers, got {picks.dtype}")
         return self._send(self._peers.fetch, self._to_tensors("fetch", values), picks.long())
@@ -230,7 +237,7 @@ class Peer:
             tensors = [value.cpu() for value in stacked]
             for position in range(len(self._peers.task.shard_sizes)):
                 rows = (value[position].clone() for value in tensors)
-                own = [next(rows) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+                own = [next(rows) if isinstance(leaf, Tensor) else _copy_shared(leaf) for leaf in leaves]
                 by_peer.append(tree_unflatten(own, structure))
 
         self._call(divide, *(leaf for leaf in leaves if isinstance(leaf, Tensor)))
@@ -290,6 +297,34 @@ class Peer:
             f"peer.{method}() needs weights like the rule's argument, with the shape ({model.size},) and "
             f"{model.dtype} on {model.device}, but got {found}"
         )
+
+
+def _can_hold(dtype: torch.dtype, number: float) -> bool:
+    if dtype.is_floating_point or dtype.is_complex:
+        return True
+    if dtype == torch.bool:
+        return number in (0, 1)
+    return torch.iinfo(dtype).min <= number <= torch.iinfo(dtype).max and number == int(number)
+
+
+def _stack_ranks(ranks: Any, device: torch.device) -> Tensor:
+    """``torch.as_tensor()`` would call ``item()`` on the tensors in a list, which vmap cannot run."""
+    if not isinstance(ranks, list | tuple):
+        return torch.as_tensor(ranks, device=device)
+    if not ranks:
+        return torch.zeros(0, dtype=torch.int64, device=device)
+    return torch.stack([_stack_ranks(each, device) for each in ranks])
+
+
+def _copy_shared(value: Any) -> Any:
+    """Copies a part of the rule's result that is equal on all peers. That fails if it hides their tensors."""
+    try:
+        return copy.deepcopy(value)
+    except Exception as error:
+        raise ConfigError(
+            f"the {type(value).__name__} that the rule has returned cannot be copied for each peer; return "
+            "tensors by themselves, or in dicts, lists and tuples"
+        ) from error
 
 
 def _one_or_all(results: tuple[Tensor, ...]) -> Any:

@@ -146,7 +146,10 @@ class RuleRun:
         rank = int(os.environ["RANK"])
         ranks = range(rank, rank + 1)
         with open_stacked(self._task, config, ranks) as task:
-            placeholder = torch.nn.Linear(1, 1, dtype=torch.float32, device="cpu")
+            # An `emulated_model` scales the messages by the ratio of its size to this one's.
+            placeholder = torch.nn.ParameterList(
+                [torch.zeros(task.model.size, dtype=torch.float32, device="cpu")]
+            )
             with join(placeholder, node_group=False) as gossip:
                 return self._train(task, config, ranks, GossipLinks(gossip, task.model.device, sink))[0]
 

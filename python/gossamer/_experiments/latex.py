@@ -16,6 +16,7 @@ _SYMBOLS = {
     "*": r"$^*$",
     "†": r"$^\dagger$",
     "‡": r"$^\ddagger$",
+    "§": r"$^\S$",
 }
 _MATH = {"±": "pm", "×": "times", "·": "cdot", "≤": "leq", "≥": "geq", "≈": "approx", "≠": "neq"}
 _MATH |= {"∞": "infty", "→": "rightarrow", "λ": "lambda", "Λ": "Lambda"}

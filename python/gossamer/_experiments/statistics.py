@@ -115,6 +115,19 @@ class Combination:
             return pandas.Series(dict.fromkeys(self.runs, math.nan))
         return pandas.Series({seed: _value(run, name, at) for seed, run in self.runs.items()})
 
+    def has_curve(self, name: str) -> bool:
+        """Whether every seed has measured a column before its last step."""
+        return all(_has_curve(run, name) for run in self.runs.values())
+
+    def begins_beyond(self, at: tuple[str, float]) -> bool:
+        """Whether a seed has passed a target at an unknown time before its first measurement."""
+        column, target = at
+        for run in self.runs.values():
+            for step, first in run[["step", column]].dropna().to_numpy(float)[:1]:
+                if step > 0 and _direction(column, first, target) * (first - target) > 0:
+                    return True
+        return False
+
     def curves(self, x: str, y: str) -> tuple[numpy.ndarray, numpy.ndarray]:
         """Returns values of x that all seeds cover, and an array of shape (seeds, points) with y at these."""
         points = [run[[x, y]].dropna().to_numpy(float) for run in self.runs.values()]
@@ -201,11 +214,15 @@ class Runs:
     def main_metric(self, curve: bool = False) -> str:
         """Returns the first measure of quality that the runs have.
 
-        A ``curve`` needs more than final values.
+        A ``curve`` needs more than final values, if possible in all runs.
         """
         names = ["accuracy", "local_accuracy", "test_loss", "local_test_loss", "loss", "consensus_distance"]
         tables = [self.rows]
         if curve:
+            working = [each for each in self.combinations if not each.error]
+            for name in names:
+                if name in self.rows and working and all(each.has_curve(name) for each in working):
+                    return name
             tables.insert(0, self.rows[~self.rows.final])
         for rows in tables:
             for name in names:
@@ -291,6 +308,10 @@ def _direction(column: str, first: float, target: float) -> float:
     return numpy.sign(target - first)
 
 
+def _has_curve(run: pandas.DataFrame, name: str) -> bool:
+    return bool((run["step"][run[name].notna()] < run["step"].max()).any())
+
+
 def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> float:
     """Returns a run's last value of the column ``name``, or its value when ``at`` is first reached.
 
@@ -311,7 +332,8 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
         return float(values[-1])
     column, target = at
     target_steps, reached = measured(column)
-    if not len(reached):
+    # A final value does not say when it was reached.
+    if not len(reached) or not (column in PROGRESS or _has_curve(run, column)):
         return math.nan
     sign = _direction(column, reached[0], target)
     after = numpy.flatnonzero(sign * reached >= sign * target)

@@ -15,7 +15,7 @@ from .._core import format_bytes, format_duration
 from .._runtime.errors import ConfigError
 from .._runtime.validate import check_names
 from . import latex
-from .columns import LOGGED, METRICS, PROGRESS, SETTING, unique_name, unique_names
+from .columns import LOCAL, LOGGED, METRICS, PROGRESS, SETTING, unique_name, unique_names
 from .statistics import (
     Combination,
     Metric,
@@ -175,7 +175,7 @@ def table(
                 if not math.isnan(mean):
                     markers = _markers(runs, cell, rows, value, target)
                 elif not _is_baseline(cell, baseline):
-                    reason = cell.error or f"not every seed has a value{when}"
+                    reason = cell.error or _missing_curve(cell, target) or f"not every seed has a value{when}"
                     notes.append(f"- {', '.join([row, *key])}: {reason}")
             notes += [f"{sign} {text}" for sign, text in markers.items()]
             body[-1].append(_format(mean, width, metric, bool(baseline)) + "".join(markers))
@@ -311,6 +311,14 @@ def _values(
     return values * math.nan
 
 
+def _missing_curve(cell: Combination, at: tuple[str, float] | None) -> str:
+    """Returns why it is unknown when the runs have reached a target, or an empty string."""
+    if not at or at[0] in PROGRESS or cell.has_curve(at[0]):
+        return ""
+    advice = f"; use {LOCAL[at[0]]}, or a sweep" if at[0] in LOCAL else ""
+    return f"{at[0]} was not measured before the end{advice}"
+
+
 def _markers(
     runs: Runs, cell: Combination, rows: str, name: str, at: tuple[str, float] | None
 ) -> dict[str, str]:
@@ -318,6 +326,8 @@ def _markers(
     markers = {}
     if at and at[0] in PROGRESS and (cell.values(at[0]) < _ENDED_EARLY * at[1]).any():
         markers["*"] = "the run ended earlier; its final value is shown"
+    if at and at[0] not in PROGRESS and cell.begins_beyond(at):
+        markers["§"] = f"the first measurement of {at[0]} had already passed the target; its state is shown"
     for axis in runs.other_axes([rows]):
         if _is_independent_of(axis, runs, cell, name):
             markers["†"] = f"{rows} {cell.labels[rows]} does not depend on {axis}"

@@ -118,6 +118,13 @@ def test_a_fill_must_fit_the_type(dtype, fill):
         run(quadratic(4), rule, steps=1, topology="star")
 
 
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated")
+def test_forward_mode_gets_the_same_advice_as_backward():
+    rule = returning(lambda peer, x: torch.func.jvp(peer.gradient, (x,), (x,)))
+    with pytest.raises(ConfigError, match="cannot be differentiated"):
+        run(quadratic(2), rule, steps=1)
+
+
 @dataclasses.dataclass
 class Outcome:
     value: object

@@ -33,7 +33,9 @@ _ALTERNATIVES = {
     "match the broadcast shape": _NOT_IN_PLACE,
     "dynamic shape": "instead of a boolean index or nonzero(), use torch.where() or topk()",
     "have storage": "use PyTorch's functions instead of NumPy's, numpy() or tolist()",
-    "functorch transform": "instead of backward(), use peer.gradient() or torch.func.grad()",
+    "functorch transform": (
+        "instead of backward(), use peer.gradient(), or torch.func.grad() for code without `peer`"
+    ),
     "batching rule": "use other operations",
     "vmap": "use other operations",
 }
@@ -104,6 +106,8 @@ class _AcrossPeers(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *gradients: Tensor) -> NoReturn:
         raise ConfigError("the methods of `peer` cannot be differentiated; use peer.gradient()")
+
+    jvp = backward
 
     @staticmethod
     def vmap(

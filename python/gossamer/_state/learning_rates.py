@@ -12,7 +12,7 @@ from typing import Any
 from .._runtime.errors import ConfigError
 
 _KEPT_RATES = 3  # a scheduler that steps after the optimizer leaves the first resumed step its saved rate
-_JUMP = 2.5  # relative to the changes in the steps on either side
+_JUMP = 2.5  # relative to the changes in the steps on either side, and to the job's own jumps
 
 
 class LearningRates:
@@ -30,6 +30,8 @@ class LearningRates:
         self._part_step = 0
         self._is_cyclic = False  # whether the job has repeated such rates by itself
         self._earlier = self._latest = math.nan  # of the last two steps
+        self._earlier_change = math.nan  # which led to the earlier one
+        self._largest_jump = 0.0  # that the job has made by itself, as at a warm restart
         # While a resumed job is compared: the first rates that it must not repeat, and its own.
         self._beginnings: list[list[float]] = []
         self._resumed: list[float] = []
@@ -40,6 +42,7 @@ class LearningRates:
             "first": [list(self._of_job), list(self._of_part)],
             "part_step": self._part_step,
             "is_cyclic": self._is_cyclic,
+            "largest_jump": self._largest_jump,
             "last": [self._earlier, self._latest, self._next_rate()],
         }
 
@@ -49,6 +52,7 @@ class LearningRates:
         self._of_job, self._of_part = map(list, state["first"])
         self._part_step, self._is_cyclic = state["part_step"], state["is_cyclic"]
         self._earlier, self._latest, upcoming = state["last"]
+        self._earlier_change, self._largest_jump = math.nan, state["largest_jump"]
         if own and self._is_checked:
             self._resumed, self._around_resume = [], [self._earlier, self._latest]
             # If the saved rate is a first one, the stopped job had come back to it.
@@ -80,6 +84,11 @@ class LearningRates:
             self._refuse_repetition(rate)
         if self._around_resume:
             self._refuse_jump(rate, has_short_length)
+        else:
+            change = abs(self._latest - self._earlier)
+            if change > _JUMP * self._earlier_change and change > _JUMP * abs(rate - self._latest):
+                self._largest_jump = max(self._largest_jump, change)
+            self._earlier_change = change
         for first in self._of_job, self._of_part:
             if first[:2] == [self._latest, rate] != self._resumed:
                 self._is_cyclic = True
@@ -110,7 +119,8 @@ class LearningRates:
         self._around_resume = []
         changes = [abs(new - old) for old, new in itertools.pairwise(rates)]
         for index in 1, 2:
-            if has_short_length and changes[index] > _JUMP * max(changes[index - 1], changes[index + 1]):
+            slope = max(changes[index - 1], changes[index + 1])  # without one, it is a step of a staircase
+            if has_short_length and slope > 0 and changes[index] > _JUMP * max(slope, self._largest_jump):
                 raise ConfigError(
                     "the job has resumed within an epoch, and its learning rate jumps from "
                     f"{rates[index]:.6g} to {rates[index + 1]:.6g}; len(batches) counts only the remaining "

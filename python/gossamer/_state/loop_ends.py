@@ -42,7 +42,7 @@ class LoopEnds:
         self._repeated: str | None = None  # the loop whose following code is running again
         self._is_shown = False
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
-        comm.peer.cleanup.callback(self._remove_unused_files)
+        comm.peer.cleanup.callback(self.remove_unused_files)
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -75,6 +75,7 @@ class LoopEnds:
             torch.save([header, {name: as_bytes(value) for name, value in tensors.items()}], self._path(loop))
         except (OSError, RuntimeError) as error:
             self._latest = None
+            self.remove_unused_files()
             warnings.warn(f"cannot save the weights at the end of the loop: {error}", stacklevel=2)
 
     def begin_loop(self) -> None:
@@ -84,14 +85,15 @@ class LoopEnds:
             self._latest = None
         if len(self._names) > _MAX_FILES:
             self._names, self._has_too_many, self._prefix = [], True, self._path("")
-            self._remove_unused_files()
+            self.remove_unused_files()
 
     def _path(self, loop: str) -> Path:
         checkpointer = self._comm.peer.checkpointer
         name = f"{checkpointer.run_id}-{loop}" if loop else ""
         return Path(checkpointer.directory, f"loop-end-{self._comm.rank}-{name}").absolute()
 
-    def _remove_unused_files(self) -> None:
+    def remove_unused_files(self) -> None:
+        """Removes those that no further loop has followed, whose space the final model may need."""
         if self._prefix is None:
             return
         endings = tuple(f"-{name}" for name in self._names)

@@ -37,6 +37,7 @@ class LoopHistory:
 
     Attributes:
         first_step: That of the latest loop.
+        has_new_total: Whether the job has resumed in a loop whose total the script has changed.
     """
 
     def __init__(
@@ -47,6 +48,7 @@ class LoopHistory:
         self._latest: Loop | None = None
         self._has_ended = False  # whether the latest one has reached its total
         self.first_step = 0
+        self.has_new_total = False
         self._follows_same = False  # whether the loop before it had the same total
         # The groups at the start of the first loop, at the end of the previous one and at the start of the
         # latest one, at the end of that, and in the loaded state.
@@ -96,6 +98,7 @@ class LoopHistory:
         self._assign(edited)
         if self._is_skipping:
             return self._earlier[loop]
+        self.has_new_total = loop != self._latest
         self._latest, self._is_behind, self._has_ended = loop, False, False
         return True
 

@@ -3,6 +3,9 @@
 Whatever holds such an average, each update makes a tensor a positive combination of a parameter and of its
 own earlier value, or of a tensor that it replaces. A ``TorchFunctionMode`` finds those coefficients for one
 iteration. It reads no values, so it neither waits for a GPU nor misses an update that rounds to nothing.
+
+A temporary tensor that the mode has not seen being made looks like one that was replaced. A replacement
+therefore counts only once the next iteration has kept it, or has made another average of it.
 """
 
 import collections
@@ -39,6 +42,7 @@ class WeightAverages:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flow: _Flow | None = None
+        self._replacements: set[StorageWeakRef] = set()  # of the previous observed iteration
         self._patches = contextlib.ExitStack()
         self.is_strict = True
         comm.peer.cleanup.callback(self.stop)
@@ -84,12 +88,18 @@ class WeightAverages:
         """Stops, and returns whether the script has updated an average that ``read_state`` does not use."""
         flow = self._flow
         self.stop()
-        averages = flow.averages() if flow else set()
+        averages = flow.averages() if flow else {}
         if averages:
             with _Reads() as reads:  # a state dict may consist of copies
                 read_state()
-            averages -= reads.storages
-        return bool(averages)
+            averages = {
+                storage: parts for storage, parts in averages.items() if storage not in reads.storages
+            }
+        previous, self._replacements = self._replacements, set(averages)
+        if any(storage in parts for storage, parts in averages.items()):  # it was updated in place
+            return True
+        continued = set().union(*averages.values())
+        return any(storage in continued or not storage.expired() for storage in previous)
 
 
 def has_compiled() -> bool:
@@ -141,8 +151,8 @@ class _Flow(TorchFunctionMode):
     def __init__(self, parameters: Sequence[Tensor]) -> None:
         super().__init__()
         self._weights = {place.storage for place in map(_place_of, parameters) if place}
-        self._sizes = {parameter.numel() for parameter in parameters}
         self._mixes: dict[_Place, _Mix | None] = {}  # None for the result of any other operation
+        self._made: set[StorageWeakRef] = set()  # by other operations, so no view of these has a history
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -152,23 +162,24 @@ class _Flow(TorchFunctionMode):
                 self._note_call(getattr(func, "__name__", ""), [*args, *options], result)
         return result
 
-    def averages(self) -> set[StorageWeakRef]:
-        """Returns the memory of the averages that are still in use."""
-        found = set()
+    def averages(self) -> dict[StorageWeakRef, set[StorageWeakRef]]:
+        """Returns the memory of the averages that are still in use, and that of their earlier values."""
+        found: dict[StorageWeakRef, set[StorageWeakRef]] = {}
         for place, mix in self._mixes.items():
             if not mix or place.storage.expired() or place.storage in self._weights:
                 continue
             parts = {part for part, coefficient in mix.items() if coefficient > _ROUNDING}
-            has_history = any(part and (part == place or part.storage.expired()) for part in parts)
-            if has_history and None in parts and min(mix.values()) >= -_ROUNDING:
-                found.add(place.storage)
+            history = {part.storage for part in parts if part and (part == place or part.storage.expired())}
+            if history and None in parts and min(mix.values()) >= -_ROUNDING:
+                found.setdefault(place.storage, set()).update(history)
         return found
 
     def _note_call(self, name: str, operands: list[Any], result: Any) -> None:
         in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
         target = operands[0] if in_place and operands else result
         if not (name.startswith("_foreach_") and isinstance(target, list | tuple)):
-            self._note_result(name.strip("_"), operands, target, in_place)
+            for tensor in target if isinstance(target, tuple) else [target]:
+                self._note_result(name.strip("_"), operands, tensor, in_place)
             return
         columns = (each if isinstance(each, list | tuple) else itertools.repeat(each) for each in operands)
         for tensor, *row in zip(target, *columns, strict=False):
@@ -177,18 +188,18 @@ class _Flow(TorchFunctionMode):
     def _note_result(self, name: str, operands: list[Any], result: Any, in_place: bool) -> None:
         if not isinstance(result, Tensor) or result.is_nested:
             return
-        terms = _linear_terms(name, operands, result)
-        place = (
-            _place_of(result) if terms or result.numel() in self._sizes else None
-        )  # skips most activations
+        place = _place_of(result)
         if place is None:
             return
-        if terms:
+        if terms := _linear_terms(name, operands, result):
             self._mixes[place] = self._combine(terms)
             return
         source = _place_of(operands[0]) if operands else None
-        if in_place or source is None or source.storage != place.storage:  # otherwise, it is a view
+        if in_place:
             self._mixes[place] = None
+        elif source is None or source.storage != place.storage:  # otherwise, it is a view
+            self._mixes[place] = None
+            self._made.add(place.storage)
 
     def _combine(self, terms: list[tuple[Tensor, float]]) -> _Mix | None:
         total: _Mix = collections.defaultdict(float)
@@ -196,7 +207,8 @@ class _Flow(TorchFunctionMode):
             place = _place_of(tensor)
             if place is None:
                 return None
-            mix = {None: 1.0} if place.storage in self._weights else self._mixes.get(place, {place: 1.0})
+            initial: _Mix | None = None if place.storage in self._made else {place: 1.0}
+            mix = {None: 1.0} if place.storage in self._weights else self._mixes.get(place, initial)
             if mix is None:
                 return None
             for part, coefficient in mix.items():
@@ -207,7 +219,7 @@ class _Flow(TorchFunctionMode):
 def _linear_terms(name: str, operands: list[Any], result: Tensor) -> list[tuple[Tensor, float]]:
     """Returns the tensors and factors whose sum an operation computes, or none if it does something else."""
     if name == "cat":
-        return [(operands[0][0], 1.0)]
+        return [(part, 1 / len(operands[0])) for part in operands[0]]
     size = result.numel()
     tensors = [each for each in operands if isinstance(each, Tensor) and each.dim() and each.numel() == size]
     factors = [each for each in operands if isinstance(each, int | float | Tensor)]

@@ -189,6 +189,7 @@ class StepBoundaries:
         if self._state.is_kept and not (self._replica.is_averaged or self.step.state.passes):
             self._ends.before_collective(name)
         if name == "finish()" and self.loop.has_started:
+            self._ends.remove_unused_files()
             self._require_claimed(self._state.unregistered.unclaimed_modules())
         for check in self._checks:
             check.collective_starts()
@@ -329,9 +330,9 @@ class StepBoundaries:
 
     def _note_rate(self) -> None:
         epochs = self._state.epochs
-        # One of PyTorch's schedulers has its own count, and may change the rate at any milestone.
-        has_short_length = (
-            epochs.has_told_short_length and not self._state.unregistered.scheduled_optimizers()
+        # A new total moves a schedule, and one of PyTorch's schedulers may change the rate at any milestone.
+        has_short_length = epochs.has_told_short_length and not (
+            self._history.has_new_total or self._state.unregistered.scheduled_optimizers()
         )
         self._rates.add(self.step.last_lr, max(self._history.first_step, epochs.first_step), has_short_length)
 

@@ -162,3 +162,21 @@ def test_quota_counts_although_the_disk_has_room(model_bytes, fits):
     assert (result.returncode == 0, "exceeds the disk quota" in result.stderr) == (fits, not fits), (
         result.stderr
     )
+
+
+@pytest.mark.parametrize("models", [3.5, pytest.param(4.5, marks=pytest.mark.long)])
+def test_weights_at_the_end_of_a_loop_leave_room_for_the_final_model(models, disk):
+    """Two peers save one model each. Of their copies for a further loop, one or both fit as well."""
+
+    def run():
+        model = nn.Linear(500, MODEL_BYTES // 4 // 500, bias=False)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with gossamer.join(model, optimizer, "all-reduce", out="small/out") as gossip:
+            for _ in gossip.steps(2):
+                model(torch.randn(2, 500)).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+
+    disk("small", models)
+    launch(run, 2)
+    assert Path("small/out/model.safetensors").stat().st_size > MODEL_BYTES

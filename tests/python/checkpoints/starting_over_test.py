@@ -5,6 +5,7 @@ import copy
 import itertools
 import math
 
+import numpy
 import pytest
 import torch
 from helpers.resumable import job, run
@@ -101,6 +102,29 @@ def decay_gradient(shadow, parameters):
         shadow[0] = parameters[0].grad.add_(parameters[0], alpha=0.1)
 
 
+def perturb_with_numpy(shadow, parameters):
+    shadow[0] = parameters[0] + torch.from_numpy(numpy.ones(parameters[0].shape, "float32"))
+
+
+def ascend_once(shadow, parameters):
+    if "ascended" not in shadow:
+        with torch.enable_grad():
+            (gradient,) = torch.autograd.grad(parameters[0].square().sum(), parameters[0])
+        shadow["ascended"] = parameters[0] + 0.05 * gradient
+
+
+def attend_with_latents_once(shadow, parameters):
+    if "features" not in shadow:
+        latents = parameters[0].expand(3, -1, -1)
+        shadow["features"] = latents + latents.tanh()
+
+
+def replace_once(shadow, parameters):
+    if "updated" not in shadow:
+        replace(shadow, parameters)
+        shadow["updated"] = torch.ones(1)
+
+
 class Copies:
     def __init__(self, shadow):
         self.shadow = shadow
@@ -145,14 +169,24 @@ AVERAGES += [assign_data_through_double, add_up, interpolate_vector]
 )
 def test_average_in_plain_tensors_is_refused_in_the_first_steps(update, when):
     with raises("ConfigError", "moving average", "register_state(ema=ema)"):
-        run(averaging, update, when, stop=3)
+        run(averaging, update, when, stop=4)
 
 
 @pytest.mark.parametrize(
-    "update", [overwrite, measure_update, blend_with_fixed_weights, perturb, decay_gradient]
+    ("update", "when"),
+    [
+        *((update, "before") for update in (overwrite, measure_update, blend_with_fixed_weights, perturb)),
+        *((update, "before") for update in (decay_gradient, perturb_with_numpy)),
+        *((update, "after") for update in (ascend_once, attend_with_latents_once)),
+    ],
 )
-def test_other_arithmetic_on_the_weights_is_not_refused(update):
-    run(averaging, update, "before", stop=6)
+def test_other_arithmetic_on_the_weights_is_not_refused(update, when):
+    run(averaging, update, when, stop=6)
+
+
+def test_average_with_rare_updates_is_refused():
+    with raises("ConfigError", "moving average"):
+        run(averaging, replace_once, stop=4)
 
 
 @pytest.mark.parametrize(
@@ -166,6 +200,35 @@ def test_other_arithmetic_on_the_weights_is_not_refused(update):
 def test_registered_tensors_continue_their_average(update, register):
     run(averaging, update, register=register, stop=27)
     assert run(averaging, update, register=register) == run(averaging, update, out=None)
+
+
+@pytest.mark.parametrize(
+    ("initial", "assigns_data"),
+    [
+        pytest.param(lambda weights: weights, False, id="parameter"),
+        pytest.param(torch.Tensor.detach, True, id="alias"),
+        pytest.param(lambda weights: torch.zeros_like(weights, dtype=torch.int64), False, id="integer"),
+    ],
+)
+def test_resume_does_not_write_into_tensors_that_the_script_replaces(initial, assigns_data):
+    def train(stop=None, **settings):
+        model = mlp()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        with job(model, optimizer, **settings) as gossip:
+            shadow = list(map(initial, model.parameters()))
+            gossip.register_state(ema=shadow)
+            for _ in gossip.steps(10):
+                take_step(gossip, optimizer, stop)
+                for index, parameter in enumerate(model.parameters()):
+                    average = (0.9 * shadow[index] + 0.1 * parameter).detach()
+                    if assigns_data:
+                        shadow[index].data = average
+                    else:
+                        shadow[index] = average
+        return flat(model).tolist(), [value.tolist() for value in shadow]
+
+    run(train, 6)
+    assert run(train) == run(train, out=None)
 
 
 def test_average_that_begins_late_is_refused_on_the_resume(monkeypatch):
@@ -227,8 +290,16 @@ def triangle(count):
     return 0.001 * (1 + abs(count % 8 - 4))
 
 
-def scheduling(schedule, counter, order, stop=None, out="out"):
-    """Returns the rate of each step of four epochs. ``counter`` says what the schedule is a function of."""
+def staircase(count):
+    return 0.01 * 0.9 ** (count // 5)
+
+
+def restarts_after_warm_up(count):
+    return 0.001 * (count + 1) if count < 3 else cycle(count - 3)
+
+
+def scheduling(schedule, counter, order, stop=None, out="out", epochs=4):
+    """Returns the rate of each step. ``counter`` says what the schedule is a function of."""
     model, rates, own = mlp(), [], itertools.count()
     optimizer = torch.optim.SGD(model.parameters(), lr=schedule(0))
     group = optimizer.param_groups[0]
@@ -245,7 +316,7 @@ def scheduling(schedule, counter, order, stop=None, out="out"):
 
     with job(model, optimizer, out=out) as gossip:
         first_epoch = None
-        for epoch, batches in gossip.epochs(DataLoader(INPUTS, 8), 4):
+        for epoch, batches in gossip.epochs(DataLoader(INPUTS, 8), epochs):
             first_epoch, length = epoch if first_epoch is None else first_epoch, len(batches)
             for index, inputs in enumerate(batches):  # noqa: B007
                 if order == "before":
@@ -283,7 +354,9 @@ def test_rate_per_epoch_that_starts_over_is_refused():
     ("schedule", "order", "stops"),
     [
         (warm_up, "before", [2, 9, 25]),
-        (cycle, "before", [12, 20, 28]),
+        (staircase, "before", [5, 14, 25]),
+        (restarts_after_warm_up, "before", [26, 35]),
+        (cycle, "before", [12, 16, 23, 28]),
         (cycle, "after", [10, 20, 34]),
         (triangle, "before", [4, 7, 16]),
         (triangle, "after", [8, 15, 16]),
@@ -292,6 +365,14 @@ def test_rate_per_epoch_that_starts_over_is_refused():
 def test_rate_from_the_step_continues(schedule, order, stops):
     parts = [run(scheduling, schedule, "step", order, stop) for stop in [*stops, None]]
     assert list(itertools.chain(*parts)) == [schedule(step) for step in range(40)]
+
+
+def test_rate_may_jump_when_the_job_is_extended():
+    def longer(count):
+        return 0.01 * (1 - count / 80)
+
+    run(scheduling, lambda count: 0.01 * (1 - count / 40), "step", "before", 25)
+    assert run(scheduling, longer, "step", "before", 30, epochs=8) == list(map(longer, range(25, 30)))
 
 
 # Data

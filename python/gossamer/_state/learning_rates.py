@@ -52,7 +52,7 @@ class LearningRates:
         self._of_job, self._of_part = map(list, state["first"])
         self._part_step, self._is_cyclic = state["part_step"], state["is_cyclic"]
         self._earlier, self._latest, upcoming = state["last"]
-        self._earlier_change, self._largest_jump = math.nan, state["largest_jump"]
+        self._earlier_change, self._largest_jump = math.nan, state.get("largest_jump", 0.0)
         if own and self._is_checked:
             self._resumed, self._around_resume = [], [self._earlier, self._latest]
             # If the saved rate is a first one, the stopped job had come back to it.

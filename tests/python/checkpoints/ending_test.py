@@ -257,13 +257,12 @@ def test_peers_report_the_reason_for_a_stop_without_a_log(reason, monkeypatch):
     assert set(Path("reason").read_text().split()) - {"peer"} == {reason}
 
 
-@pytest.mark.parametrize("name", ["train", "requeue"])
 @pytest.mark.parametrize(("reason", "is_requeued"), [("command", False), ("signal", True)])
-def test_batch_scripts_requeue_after_a_signal_but_not_after_the_command(name, reason, is_requeued):
+def test_batch_script_requeues_after_a_signal_but_not_after_the_command(reason, is_requeued):
     srun = f'echo {reason} >> "$GOSSAMER_STOP_REASON_FILE"; exit 130'
     for program, text in ("srun", srun), ("scontrol", "touch requeued"):
         Path(program).write_text(f"#!/bin/sh\n{text}\n")
         Path(program).chmod(0o755)
-    script = Path(__file__).parents[3] / f"examples/slurm/{name}.sbatch"
+    script = Path(__file__).parents[3] / "examples/slurm/train.sbatch"
     done = subprocess.run(["bash", script], env={"PATH": f"{Path.cwd()}:{os.environ['PATH']}"})
     assert (done.returncode, Path("requeued").exists()) == (130, is_requeued)

@@ -100,7 +100,9 @@ def become_dishonest(field, kind):
         Path("fields").write_text(json.dumps([path for path, _, _ in fields_in(message)]))
         tensors = forge(message, field, kind) if field else {}
         role = gossamer._core.TensorRole.ESSENTIAL
-        entries += [self._entry(name, value, False, role) for name, value in tensors.items() if value.numel()]
+        entries += [
+            self._stored._entry(name, value, False, role) for name, value in tensors.items() if value.numel()
+        ]
         Path("sent").touch()
         return json.dumps(message).encode(), entries
 

@@ -161,7 +161,7 @@ def test_restart_does_not_need_members_that_are_known_to_be_gone(job):
     job.finish()
 
 
-def test_new_run_supersedes_checkpoints_of_earlier_run():
+def test_new_run_leaves_the_checkpoints_of_an_earlier_run():
     def run(steps):
         model = mlp()
         optimizer = sgd(model)
@@ -171,9 +171,10 @@ def test_new_run_supersedes_checkpoints_of_earlier_run():
             train_in_loop(gossip, optimizer, steps)
             gossip.save("checkpoints", steps=steps)
 
-    for steps in 6, 3:
-        launch(run, 2, steps)
-    assert launch(run, 2, 0) == [(3, 3)] * 2
+    launch(run, 2, 6)
+    with pytest.raises(gossamer.Error, match="has checkpoints of another run"):
+        launch(run, 2, 3)
+    assert launch(run, 2, 0) == [(6, 6)] * 2
 
 
 def test_restart_keeps_checkpoint_of_missing_host(job, capfd):

@@ -34,4 +34,5 @@ rules_lib = static_library('gossamer_rules',
   'rules/rule_report.cc',
   'rules/rule_settings.cc',
   dependencies: trainer_dep, override_options: control_code)
-simulator_dep = declare_dependency(link_with: [rules_lib, lockstep_lib, simulator_lib], dependencies: trainer_dep)
+simulator_dep = declare_dependency(link_with: [rules_lib, lockstep_lib, simulator_lib],
+  dependencies: trainer_dep)

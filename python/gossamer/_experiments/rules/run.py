@@ -22,11 +22,11 @@ from ..._runtime.peer import to_arguments
 from ..._training.gossip import join
 from ..results import Results
 from ..run import Run
-from ..sweep.training import config_variables
 from ..task import Task
 from ..task_run import check_task_settings
 from ..task_stacked import StackedTask, open_stacked
 from ..task_topology import with_graph
+from ..variables import config_variables
 from .gossip_links import GossipLinks
 from .links import Links
 from .lockstep_links import LockstepLinks

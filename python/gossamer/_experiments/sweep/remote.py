@@ -28,9 +28,9 @@ from pathlib import Path
 from typing import Any
 
 from ..._runtime.errors import ConfigError, Error
+from ..variables import config_variables
 from .fingerprint import files_in, runtime
 from .runner import Ended, Trial, make_scratch, run_trial
-from .training import config_variables
 
 # The search path comes first, because the package itself may be found only through it.
 _BOOTSTRAP = f"""

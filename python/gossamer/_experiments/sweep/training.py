@@ -16,7 +16,7 @@ from typing import Any
 import numpy
 import pandas
 
-from ..._core import TaskConfig, TaskPlan, TrialConfig, config_keys, recorded_name
+from ..._core import TaskConfig, TaskPlan, TrialConfig, recorded_name
 from ..._runtime.errors import Error
 from ..._runtime.launch import die_with_parent
 from ..._runtime.peer import WorkerHandle
@@ -26,6 +26,7 @@ from ..results import Results, has_records, results
 from ..run import Run
 from ..spread import spreads_of
 from ..task import Task
+from ..variables import config_variables
 from .grid import PARAMETER, SIMULATOR_KEYS, Settings
 from .runner import Outcome
 
@@ -150,13 +151,6 @@ def to_sets(settings: Settings) -> list[tuple[str, str]]:
         for key, value in settings.items()
         if key not in SIMULATOR_KEYS and not key.startswith(PARAMETER)
     ]
-
-
-def config_variables() -> dict[str, str]:
-    """Returns the environment variables that set config keys."""
-    keys = {part for key in config_keys() for part in (key, key.partition(".")[0])}
-    names = {f"GOSSAMER_{key.upper().replace('.', '_')}" for key in keys}
-    return {name: value for name, value in sorted(os.environ.items()) if name in names}
 
 
 def _write_config(text: str, out: Path) -> Path:

@@ -29,11 +29,11 @@ from ..simulate import simulate
 from ..task import Task
 from ..task_run import check_task_settings
 from ..task_topology import ANY_GRAPH, PartitionGraphs
+from ..variables import config_variables
 from .fingerprint import UnknownCodeError, fingerprint, listed_paths, named_files, runtime
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
 from .training import (
-    config_variables,
     repeat,
     run_function,
     run_processes,

@@ -1,0 +1,132 @@
+"""Measures the figures of the documentation, writes them to published.json, and regenerates their tables.
+
+It needs root, the fake GPUs of `tests/run python-device`, and an idle machine. Finished parts are kept in
+OUTPUT under the name of the commit, so the same command continues after an interruption.
+"""
+
+import argparse
+import dataclasses
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import torch
+from tests.network.namespaces import missing
+
+from .published_tables import RESULTS_FILE, ROOT, SIMULATIONS, update_pages
+from .training import report
+from .training.cache import Cache
+from .training.methods import METHODS
+from .training.quality import CASES, SEEDS, Case, QualityBenchmark
+from .training.stopwatch import SCENARIOS, Scenario, Stopwatch, with_seed
+
+# Gossamer's method comes first.
+TIMED_METHODS = {
+    "slow": ("default", "torchft", "ddp-bf16"),
+    "fast": ("default", "ddp-bf16", "ddp"),
+    "straggler": ("ad-psgd", "ddp"),
+}
+QUALITY_CASES = "tiny-gpt", "skewed-adamw"
+SHORTER_SCHEDULES = 0.85, 0.7, 0.5, 0.35  # of DDP, to find the one that ends at the default's loss
+SIMULATION_CASES = *SIMULATIONS, "mlp-128", "cores", "memory", "own-rule", "overhead"
+
+
+def describe_machine() -> dict[str, Any]:
+    commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], cwd=ROOT, text=True)
+    [processor, *_] = re.findall(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(), re.M)
+    cores = len(os.sched_getaffinity(0))
+    return {"commit": commit.strip(), "processor": processor, "cores": cores, "torch": torch.__version__}
+
+
+def measure_times(cache: Cache, scenarios: dict[str, Scenario]) -> list[dict[str, Any]]:
+    """Returns a row for each scenario and method. A seed that misses the target has None for its values."""
+    watches = [Stopwatch(cache, with_seed(scenarios, seed + 1)) for seed in range(SEEDS)]
+    pairs = [(name, method) for name, methods in TIMED_METHODS.items() for method in methods]
+    # The methods take turns, so that a change in the machine's speed affects all of them.
+    for watch in watches:
+        for name, method in pairs:
+            if not watch.run(name, method):
+                raise RuntimeError(f"{method} has failed in the scenario {name}")
+        if watch is watches[0]:
+            report.draw(watch, cache.output, ["slow"])
+    rows = []
+    for name, method in pairs:
+        reached = [watch.runs[name, method].reach(watch.target(name)) for watch in watches]
+        row = {"scenario": name, "situation": report.describe(watches[0], name), "method": method}
+        rows.append(
+            row
+            | {
+                "label": METHODS[method].label,
+                "lr": watches[0].hyperparameters[name, method].lr,
+                "steps": [point and round(point[0]) for point in reached],
+                "seconds": [point and round(point[1], 2) for point in reached],
+            }
+        )
+    return rows
+
+
+def measure_quality(cache: Cache, cases: dict[str, Case]) -> list[dict[str, Any]]:
+    """Returns the final losses of each case, and DDP's mean losses with fewer and fewer steps."""
+    benchmark, rows = QualityBenchmark(cache), []
+    for name, case in cases.items():
+        ddp, default = (benchmark.quality(method, case) for method in ("ddp", "default"))
+        schedules = [(case.steps, ddp.loss)]
+        for fraction in SHORTER_SCHEDULES:
+            if schedules[-1][1] < default.loss:
+                shorter = dataclasses.replace(case, steps=round(fraction * case.steps))
+                schedules.append((shorter.steps, benchmark.quality("ddp", shorter).loss))
+        losses = {"ddp": [run.loss for run in ddp.runs], "default": [run.loss for run in default.runs]}
+        rows.append({"case": name, "peers": case.peers, "steps": case.steps, "schedules": schedules} | losses)
+    return rows
+
+
+def run_benchmark(output: Path, script: str, *arguments: str) -> Any:
+    """Returns what a benchmark writes with --json. It also does that if it misses a limit."""
+    path = (output / script).with_suffix(".json")
+    if not path.exists():
+        subprocess.run([sys.executable, f"benchmarks/{script}", *arguments, "--json", path], cwd=ROOT)
+    return json.loads(path.read_text())
+
+
+def measure_projections(output: Path) -> Any:
+    tables = run_benchmark(output, "projections.py", "--measure")
+    del tables["Measurements"]  # they are in gpu_counts.json
+    return tables
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser("python -m benchmarks.published", description=__doc__)
+    parser.add_argument("output", type=Path)
+    arguments = parser.parse_args()
+    if reason := missing():
+        parser.error(reason)
+    if not Path(os.environ.get("GOSSAMER_DATA", "."), "tinyshakespeare.txt").exists():
+        parser.error("$GOSSAMER_DATA must name a directory with tinyshakespeare.txt")
+    torch.set_num_threads(1)  # thread pools do not survive fork()
+    torch.backends.mkldnn.set_flags(False)  # slower than the native kernels for small tensors
+
+    machine = describe_machine()
+    output = arguments.output.resolve() / machine["commit"]
+    output.mkdir(parents=True, exist_ok=True)
+    parts: dict[str, Callable[[], Any]] = {
+        "step": lambda: run_benchmark(output, "small_step.py"),
+        "simulation": lambda: run_benchmark(output, "simulate.py", "--cases", *SIMULATION_CASES),
+        "quality": lambda: measure_quality(Cache(output), {name: CASES[name] for name in QUALITY_CASES}),
+        "times": lambda: measure_times(Cache(output), SCENARIOS),
+        "projections": lambda: measure_projections(output),  # last, because it changes a committed file
+    }
+    results = {"machine": machine} | {name: measure() for name, measure in parts.items()}
+    RESULTS_FILE.write_text(json.dumps(results, indent=1) + "\n")
+    shutil.copy(output / "time-to-loss.svg", ROOT / "docs/pictures")
+    update_pages()
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -323,7 +323,9 @@ TEST_F(Resuming, SameCommandRepeatsExtendsOrReplacesTheRun) {
   const ProcessResult again = train("out", "trainer.steps=30");
   EXPECT_NE(again.err.find("trained nothing"), std::string::npos) << again.err;
   EXPECT_TRUE(models("out") == shorter);
-  EXPECT_EQ(train("out", "trainer.optimizer.learning_rate=0.2").code, 2);  // another experiment
+  const ProcessResult other = train("out", "trainer.optimizer.learning_rate=0.2");
+  EXPECT_EQ(other.code, 2);
+  EXPECT_NE(other.err.find("--resume"), std::string::npos) << other.err;
 
   const ProcessResult longer = train("out", "trainer.steps=60");
   EXPECT_NE(longer.err.find("resuming from step 30 of 60"), std::string::npos) << longer.err;

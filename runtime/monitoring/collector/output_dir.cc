@@ -457,11 +457,19 @@ Result<> prepare_to_resume(const DirectoryLock& lock, std::size_t peers, bool fo
 }
 
 Result<> prepare_directory(const DirectoryLock& lock, const RunConfig& run, bool resume, bool force) {
+  const std::string& directory = lock.directory();
+  std::error_code ignored;
+  const bool has_finished = fs::exists(fs::path(directory) / kSummaryFile, ignored);
+  if (!resume && !force && has_finished && !list_checkpoints(checkpoint_root(directory)).empty())
+    return fail(Errc::invalid_argument,
+                fmt::format("output directory {} is not empty; continue its run with `gossamer run "
+                            "--resume`, choose another, or overwrite it and its checkpoints with --force",
+                            directory));
   if (resume)
     GOSSAMER_TRY(prepare_to_resume(lock, run.topology.peers, force));
   else
     GOSSAMER_TRY(prepare_output(lock, run.topology.peers, force));
-  return write_run_config(lock.directory(), run);
+  return write_run_config(directory, run);
 }
 
 Result<> write_run_config(const std::string& directory, const RunConfig& run) {

@@ -17,9 +17,12 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import clip_grad_norm_, parameters_to_vector
 from torch.utils.data import DataLoader
-from transformers import BertForMaskedLM
 
 import gossamer
+
+sys.modules["torchao"] = None  # Transformers would import it, which initializes CUDA before the fork
+
+from transformers import BertForMaskedLM  # noqa: E402
 
 METHOD, (HOST, HOSTS, RANKS) = sys.argv[1], map(int, sys.argv[2:])
 DEVICE = os.environ.get("TEST_DEVICE", "cpu")
@@ -76,7 +79,7 @@ def train_with_gossamer(model, optimizer, scheduler, batches, results):
     with gossamer.join(model, optimizer, out="out", **TASK["settings"]) as gossip:
         gossip.register_state(scheduler=scheduler)
         loader = DataLoader(batches, batch_size=None)
-        for _, windows in gossip.epochs(loader, 1, batches_per_step=TASK["accumulation"]):
+        for _, windows in gossip.epochs(loader, 1, batches_per_step=TASK["accumulation"], allow_uneven=True):
             for window in windows:
                 step = gossip.step
                 results.setdefault("steps", []).append(step)

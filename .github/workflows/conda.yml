@@ -25,6 +25,6 @@ jobs:
         with:
           environment-file: environment.yml
       - run: examples/quickstart
-      - run: pip install torch pandas pyyaml
+      - run: pip install torch pandas
       - run: tests/packaging/check-install
       - run: CI=false tests/run  # skips the tests that need system packages

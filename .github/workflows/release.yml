@@ -76,7 +76,7 @@ jobs:
       - uses: actions/setup-python@a26af69be951a213d495a4c3e4e4022e16d87065  # v5.6.0
         with:
           python-version: ${{ matrix.python }}
-      - run: python -m venv .venv && .venv/bin/pip install wheelhouse/*.whl torch pandas pyyaml
+      - run: python -m venv .venv && .venv/bin/pip install wheelhouse/*.whl torch pandas
       - run: tests/packaging/check-install
 
   # Only the jobs below can sign or publish. They run no code from the repository or its dependencies.

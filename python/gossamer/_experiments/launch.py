@@ -71,7 +71,7 @@ def launch(
             cannot be pickled.
         Error: A peer failed. The message contains its traceback, and the other peers are stopped with
             SIGTERM, so that they can save. If training has diverged, ``results`` has the metrics until then.
-        ImportError: pandas or PyYAML is not installed.
+        ImportError: pandas is not installed.
         SystemExit: With code 130, if all peers have saved and stopped on request, as after SIGTERM.
             With code 143, if they have stopped without a checkpoint.
     """

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .._core import read_summary
+from .._core import read_summary, read_yaml
 from .._runtime.peer import AVERAGED_PREFIX, StrPath
 from .columns import (
     COLUMNS,
@@ -152,7 +152,7 @@ def results(directory: StrPath) -> Results:
 
     Raises:
         FileNotFoundError: The directory contains no run.
-        ImportError: pandas or PyYAML is not installed.
+        ImportError: pandas is not installed.
     """
     require_pandas("results()")
     root = Path(directory)
@@ -196,18 +196,17 @@ def read_sweep(directory: Path) -> pandas.DataFrame:
 
 
 def require_pandas(caller: str) -> None:
-    """Raises ImportError unless the packages that ``read_run()`` needs are installed."""
-    if not all(map(importlib.util.find_spec, ["pandas", "yaml"])):
-        raise ImportError(f"gossamer.{caller} requires pandas and PyYAML; run `pip install pandas pyyaml`")
+    """Raises ImportError unless pandas is installed, which ``read_run()`` needs."""
+    if not importlib.util.find_spec("pandas"):
+        raise ImportError(f"gossamer.{caller} requires pandas; run `pip install pandas`")
 
 
 def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None) -> Results:
     """Reads an output directory. ``values`` holds the return values by rank."""
     import pandas
-    import yaml
 
     summary = json.loads(read_summary(str(directory)), object_hook=_decode_numbers)
-    config = dict(_flatten(yaml.safe_load(_read_text(directory / "run.yaml")) or {}))
+    config = _read_config(directory / "run.yaml")
     by_rank = {peer["peer"]: peer for peer in summary["peers"]}
     size = _count_peers(config, by_rank)
     labels = {
@@ -321,6 +320,10 @@ def _find_runs(directory: Path) -> Iterator[Path]:
         for child in sorted(directory.iterdir()):
             if child.is_dir():
                 yield from _find_runs(child)
+
+
+def _read_config(file: Path) -> dict[str, Any]:
+    return dict(_flatten(read_yaml(str(file)) or {})) if file.exists() else {}
 
 
 def _read_text(file: Path) -> str:

@@ -101,7 +101,7 @@ def simulate(
         ConfigError: An argument or setting is invalid, or the function needs separate processes.
         Error: A peer failed, in which case its exception is the cause, or the peers are deadlocked. If
             training has diverged, its attribute ``results`` has the metrics until then.
-        ImportError: pandas or PyYAML is not installed.
+        ImportError: pandas is not installed.
         SystemExit: With code 130, if all peers have saved and stopped on request. With code 143, if they have
             stopped without a checkpoint.
     """

@@ -248,6 +248,9 @@ void bind_task(nb::module_& module) {
           },
           "file"_a, "arguments"_a, "peers"_a, "simulated"_a, "checks"_a = true,
           "Without ``checks``, the settings need not suit a built-in algorithm.")
+      .def(
+          "mark_temporary", [](TaskConfig& self) { self.run.temporary = true; },
+          "Says that the output directory will only be read back and deleted.")
       .def_prop_ro("peers", [](const TaskConfig& self) { return self.run.topology.peers; })
       .def_prop_ro("model_seed", [](const TaskConfig& self) { return self.run.seeds.model; })
       .def_prop_ro("partition_seed", [](const TaskConfig& self) { return self.run.seeds.partition; })

@@ -90,6 +90,7 @@ struct RunConfig : ExchangeOptions {
   std::string name;            // defaults to the config file's stem
   bool external_loop = false;  // a user's program trains instead of `trainer`
   bool simulated = false;      // the simulator replaces the hosts and the network
+  bool temporary = false;      // the output directory is only read back and deleted, so it needs no pictures
   std::string unused_warning;  // names the keys that overrides have made ineffective, if any
   TrainerOptions trainer;
   CheckpointOptions checkpoint;

@@ -13,7 +13,7 @@
 namespace gossamer::sim {
 namespace {
 
-constexpr std::size_t kDenseBlock = 1024;  // columns; those of 128 peers take 512 kB
+constexpr std::size_t kDenseBlock = 256;  // columns; those of 256 peers fit into an L2 cache of 512 kB
 
 // Stores the square of each row's correction in `squares`.
 Result<> mix_columns(std::span<const DenseRow> rows, std::size_t first, std::span<double> squares) {

@@ -269,10 +269,11 @@ void LockstepRounds::note_senders(Member& member, const std::vector<Item>& items
   }
 }
 
-std::map<PeerId, std::uint64_t> LockstepRounds::staleness(PeerId peer) const {
-  std::map<PeerId, std::uint64_t> rounds;
+Staleness LockstepRounds::staleness(PeerId peer) const {
+  Staleness rounds;
+  rounds.reserve(members_[peer].heard.size());
   for (const LastRound& last : members_[peer].heard)
-    rounds.emplace_hint(rounds.end(), last.sender, round_ - 1 - last.round);
+    rounds.emplace_back(last.sender, round_ - 1 - last.round);
   return rounds;
 }
 

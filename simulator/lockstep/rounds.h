@@ -8,7 +8,6 @@
 #include <cstddef>
 #include <cstdint>
 #include <functional>
-#include <map>
 #include <memory>
 #include <span>
 #include <vector>
@@ -20,6 +19,7 @@
 #include "gossip/mixer.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/options.h"
+#include "runtime/monitoring/metrics/records.h"
 #include "simulator/lockstep/peer_threads.h"
 #include "simulator/lockstep/step_clock.h"
 
@@ -47,8 +47,7 @@ class LockstepRounds {
   Result<std::vector<SentPayload>> run(const Vectors& vectors, double learning_rate);
 
   const CorrectionNorms& norms(PeerId peer) const { return members_[peer].norms; }
-  // See IntervalRecord::staleness.
-  std::map<PeerId, std::uint64_t> staleness(PeerId peer) const;
+  Staleness staleness(PeerId peer) const;
 
  private:
   // An encoded payload. Its memory is used again once all receivers have mixed it.

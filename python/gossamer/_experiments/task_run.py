@@ -52,7 +52,7 @@ class TaskRun:
 
     def prepare(self, directory: Path) -> None:
         """Validates the settings, and writes them to the output directory. Call it first."""
-        config = self._load_config()
+        config = self._load_config(checks=True)
         if config.unused_warning:
             warnings.warn(config.unused_warning, stacklevel=5)
         config.prepare_output(str(directory), self._run.force)
@@ -71,7 +71,7 @@ class TaskRun:
         """
         from .task_trainer import open_task  # imports PyTorch
 
-        config = self._load_config()
+        config = self._load_config(checks=False)  # the simulator checks it
         with open_task(self._task, config) as model:
             config.simulate(model, network, str(directory), on_start, on_progress)
 
@@ -79,13 +79,16 @@ class TaskRun:
         """Trains the peer of this process. Raises SystemExit if it has stopped on request."""
         from .task_trainer import open_task
 
-        config = self._load_config()
+        config = self._load_config(checks=True)
         with open_task(self._task, config) as model:
             exit_code = config.run_peer(model, str(directory))
         if exit_code:
             raise SystemExit(exit_code)
 
-    def _load_config(self) -> TaskConfig:
+    def _load_config(self, checks: bool) -> TaskConfig:
         """The result is not kept, because ``launch()`` may have to pickle this object."""
         file = os.fspath(self._run.config or "")
-        return TaskConfig.load(file, self._arguments, self._run.peers, self._simulated)
+        config = TaskConfig.load(file, self._arguments, self._run.peers, self._simulated, checks)
+        if self._run.out is None:
+            config.mark_temporary()
+        return config

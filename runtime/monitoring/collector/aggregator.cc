@@ -274,7 +274,7 @@ std::uint64_t MetricsAggregator::first_covered_step(std::uint64_t counted_from) 
 }
 
 Result<> MetricsAggregator::draw(const Topology& graph) {
-  if (out_.empty()) return {};
+  if (out_.empty() || run_.temporary) return {};
   DrawOptions drawing;
   for (const PeerSpec& peer : run_.topology.members) drawing.labels.push_back(peer.name);
   topology_svg_ = draw_svg(graph, drawing);
@@ -415,6 +415,7 @@ bool MetricsAggregator::all_reported(std::uint64_t step) {
 void MetricsAggregator::drop_staleness(IntervalRecord& row) {
   if (!row.staleness.empty()) has_heard_neighbours_ = true;
   row.staleness.clear();
+  row.staleness.shrink_to_fit();
 }
 
 void MetricsAggregator::write(IntervalRecord& row) {
@@ -435,7 +436,11 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
   IntervalRecord row = now.record;
   const bool all = latest_.size() + absent_.size() == peers_;
-  if (all) row.consensus_distance = distance_of_sketches(latest_);
+  // Each estimate reads all sketches, so one for every record would cost the square of the peers.
+  constexpr std::size_t kEstimatesPerInterval = 16;
+  const std::size_t stride = (latest_.size() + kEstimatesPerInterval - 1) / kEstimatesPerInterval;
+  if (all && async_rows_ % stride == 0) async_distance_ = distance_of_sketches(latest_);
+  if (all) row.consensus_distance = async_distance_;
   write(row);
   if (!all || ++async_rows_ < latest_.size()) return;
   async_rows_ = 0;
@@ -553,6 +558,7 @@ Result<RunSummary> MetricsAggregator::finish(const std::optional<Evaluation>& re
   for (const RecordWriter& writer : writers_) lost += writer.lost();
   if (lost > 0) log_.warn("{} metrics records could not be written and are missing from the output", lost);
   GOSSAMER_TRY(write_summary(out_ + "/summary.json", summary));
+  if (run_.temporary) return summary;
   ReportInput report;
   report.title = run_.name.empty() ? run_.algorithm : run_.name;
   report.runs.push_back({.name = report.title,

@@ -137,6 +137,7 @@ class MetricsAggregator {
   // Asynchronous runs only: each peer's most recent record.
   std::map<PeerId, messages::Record> latest_;
   std::size_t async_rows_ = 0;           // records received since the last completed interval
+  double async_distance_ = kUnknown;     // the latest estimate of the consensus distance
   std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report, without their staleness
   std::size_t taken_records_ = 0;        // see take_new_records()
   std::vector<Incident> incidents_;

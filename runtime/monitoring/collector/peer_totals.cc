@@ -37,7 +37,7 @@ std::optional<IntervalRecord> PeerTotals::read_counters(std::uint64_t step) cons
                         .samples_per_s = kUnknown,
                         .bytes_sent = totals.bytes_sent + node_counts_.bytes_sent,
                         .bytes_received = totals.bytes_received + node_counts_.bytes_received,
-                        .staleness = totals.staleness,
+                        .staleness = Staleness(totals.staleness.begin(), totals.staleness.end()),
                         .excluded = session_->group().is_excluded()};
   if (totals.rounds > 0)
     record.correction_norm = std::hypot(totals.correction_norm, node_counts_.correction_norm);

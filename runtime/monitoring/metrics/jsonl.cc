@@ -88,8 +88,9 @@ Result<IntervalRecord> parse_record(std::string_view line) {
       GOSSAMER_TRY_ASSIGN(const PeerId peer, parse_peer(key));
       if (!value.is_number_unsigned())
         return fail(Errc::corrupt, "'staleness' values must be non-negative integers");
-      record.staleness[peer] = value.get<std::uint64_t>();
+      record.staleness.emplace_back(peer, value.get<std::uint64_t>());
     }
+    std::ranges::sort(record.staleness);
   }
   reader("scalars", record.scalars);
   if (const auto* earlier = reader.object("earlier")) {

@@ -33,7 +33,8 @@ Result<> check_length(int length) {
   return {};
 }
 
-void encode_counts(const std::map<PeerId, std::uint64_t>& counts, WireCounts* to) {
+template <class Counts>
+void encode_counts(const Counts& counts, WireCounts* to) {
   for (const auto& [peer, count] : counts) {
     wire::PeerCount* const entry = to->Add();
     entry->set_peer(peer);
@@ -150,7 +151,8 @@ Result<Record> decode_record(const wire::MetricsRecord& from) {
   record.correction_norm = from.correction_norm();
   record.consensus_distance = from.consensus_distance();
   record.excluded = from.excluded();
-  GOSSAMER_TRY_ASSIGN(record.staleness, decode_counts(from.staleness()));
+  GOSSAMER_TRY_ASSIGN(const auto staleness, decode_counts(from.staleness()));
+  record.staleness.assign(staleness.begin(), staleness.end());
   GOSSAMER_TRY_ASSIGN(record.scalars, decode_scalars(from.scalars()));
   GOSSAMER_TRY(check_length(from.earlier_size()));
   for (const wire::LoggedValues& entry : from.earlier())

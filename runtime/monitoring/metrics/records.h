@@ -10,6 +10,7 @@
 #include <optional>
 #include <string>
 #include <string_view>
+#include <utility>
 #include <vector>
 
 #include "base/ids.h"
@@ -28,6 +29,9 @@ struct Evaluation {
   std::map<std::string, double> scalars = {};  // the metrics of a PyTorch task
 };
 
+// For each sending neighbour, in the order of their ranks: the rounds since its last payload.
+using Staleness = std::vector<std::pair<PeerId, std::uint64_t>>;
+
 // One per interval and peer. Counters are totals since the start of the run.
 struct IntervalRecord {
   PeerId peer = 0;
@@ -45,7 +49,7 @@ struct IntervalRecord {
   double correction_norm = kUnknown;  // 2-norm of the last mixing correction
   // sqrt(mean_i |x_i - average|^2), estimated from sketches
   double consensus_distance = kUnknown;
-  std::map<PeerId, std::uint64_t> staleness;   // by sending neighbour: rounds since its last payload
+  Staleness staleness;
   std::map<std::string, double> scalars = {};  // logged by the training loop
   bool logged_only = false;                    // holds values that were logged in the middle of an interval
   // If a name was logged several times in this step: the values before the last one.
@@ -130,7 +134,7 @@ struct StatusReport {
   double wait_s = 0;                     // total time blocked on neighbours
   double waiting_s = 0;                  // duration of the current wait, or 0
   std::vector<PeerId> waiting_for = {};  // neighbours that the current wait depends on
-  std::map<PeerId, std::uint64_t> staleness = {};  // as in IntervalRecord
+  std::map<PeerId, std::uint64_t> staleness = {};  // see Staleness
   std::map<PeerId, std::uint64_t> sent_to = {};    // payload bytes by neighbour
 
   RunPhase phase = RunPhase::training;

@@ -77,6 +77,8 @@ class RuleRun:
             file = os.fspath(self._run.config or "")
             config = TaskConfig.load(file, arguments, self._run.peers, self._simulated, checks=False)
         check_rule_config(config)
+        if self._run.out is None:
+            config.mark_temporary()
         if config.unused_warning:
             warnings.warn(config.unused_warning, stacklevel=5)
         config.prepare_output(str(directory), self._run.force)

@@ -75,8 +75,9 @@ def test_exact_start_accepts_different_gradient_dtypes():
 @pytest.mark.parametrize(
     ("settings", "bytes_per_parameter", "hops"),
     [
-        ({"exact_steps": 0}, 2, 2),
-        ({}, 6, 6),
+        # For the larger model, the plan would choose fragments and no exact start.
+        ({"exact_steps": 0, "synchronization": {"fragments": 1}}, 2 / 8, 2),
+        ({"exact_steps": 25}, 6, 6),
         pytest.param({"algorithm": "all-reduce"}, 6, 6, marks=pytest.mark.long),
     ],
     ids=["default", "exact start", "all-reduce"],
@@ -86,7 +87,7 @@ def test_windows_fill_a_link_with_high_latency(size, settings, bytes_per_paramet
         model = numpy.ones(size, numpy.float32)
         session = gossamer.Session(model, out=None, report={"interval_steps": 1}, **settings)
         for _ in range(4):
-            if "exact_steps" not in settings:
+            if settings.get("exact_steps") != 0:
                 session.gradient(model, 0.1)
             session.exchange(model, 0.1)
         session.finish(model)

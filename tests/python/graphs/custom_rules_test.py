@@ -266,11 +266,11 @@ def test_queue_is_bounded(value, capacity):
         gossip.barrier()
         if gossip.rank == 1:
             assert len(gossip.receive()) == capacity
-            assert gossip.receive(math.inf) == [(0, "room again")]
+            assert len(gossip.receive(math.inf)) == 1  # there was room again
             return
         while True:
             with contextlib.suppress(QueueFullError):
-                return gossip.send("room again", 1)
+                return gossip.send(value, 1)
             gossip.receive(0.01)
 
     run(script)

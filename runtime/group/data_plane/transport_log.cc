@@ -35,8 +35,10 @@ void TransportLog::update(const Roster& roster, PeerId rank) {
 }
 
 void TransportLog::log_route(const FabricRoute& route, const Roster::Entry& self) const {
-  const std::string text =
-      fmt::format("transport: peer {} on {} uses {}", self.rank, self.host, describe(route));
+  std::string text = fmt::format("transport: peer {} on {} uses {}", self.rank, self.host, describe(route));
+  // The cause of staging is long, so it gets a line of its own.
+  if (const std::size_t comma = text.find(", staged through"); comma != std::string::npos)
+    text[comma + 1] = '\n';
   // The built-in backend always stages, so rank 0 speaks for all.
   const bool falls_back =
       !route.staging_cause.empty() && route.staging_cause != kStagedBySetting && fabric_.name() != "tcp";

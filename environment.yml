@@ -15,16 +15,15 @@ dependencies:
   - pip
   # Build tools
   - ccache
-  - gxx=12  # CUDA 12.0 accepts no later version
-  - gxx_linux-64=12  # sets the compiler's flags when the environment is activated
+  - gxx=16
+  - gxx_linux-64=16  # sets the compiler's flags when the environment is activated
   - sysroot_linux-64=2.28  # the glibc of RHEL 8
   - ninja
   - pkg-config
   # Libraries. A wheel bundles fmt, Highway and Protocol Buffers, and tools/wheel_libraries.py adapts their imports to
   # manylinux_2_28. After raising one of these versions, check that tools/wheel still succeeds.
   - cli11
-  - cpp-expected
-  - eigen=3.4
+  - eigen
   - fmt=12
   - libboost-headers
   - libfabric=1.22  # later packages have no headers

@@ -5,9 +5,9 @@
 project('gossamer', 'cpp',
   version: '0.1.0',
   license: 'Apache-2.0',
-  meson_version: '>=1.0',
+  meson_version: '>=1.4',
   # Without dpkg-dev, Meson defaults libdir to lib64 on Debian, which pkg-config does not search.
-  default_options: ['cpp_std=c++20', 'warning_level=3', 'buildtype=release', 'b_ndebug=false',
+  default_options: ['cpp_std=c++23', 'warning_level=3', 'buildtype=release', 'b_ndebug=false',
     'b_pie=true', 'default_library=static', 'libdir=lib'])
 
 cpp = meson.get_compiler('cpp')
@@ -27,12 +27,6 @@ if cpp.get_id() == 'gcc'
   add_project_arguments('--param=ggc-min-heapsize=786432', language: 'cpp')
 endif
 
-# At -O3, GCC 12 reports false positives inside std::string and std::vector (GCC bugs 105329 and 105651).
-if get_option('optimization') == '3'
-  add_project_arguments(cpp.get_supported_arguments('-Wno-restrict', '-Wno-stringop-overflow'),
-    language: 'cpp')
-endif
-
 # ThreadSanitizer does not model fences; ours only order memory shared between processes. Sanitizers also
 # cause false -Wmaybe-uninitialized warnings.
 sanitized = get_option('b_sanitize') != 'none'
@@ -48,11 +42,6 @@ add_project_arguments(cpp.get_supported_arguments('-fstack-protector-strong', '-
 add_project_link_arguments('-Wl,-z,relro', '-Wl,-z,now', '-Wl,-z,noexecstack', language: 'cpp')
 if not sanitized  # fortified functions bypass the sanitizers' own checks
   add_project_arguments('-include', meson.project_source_root() / 'base/fortify.h', language: 'cpp')
-endif
-
-# These releases warn about every assignment of one element to a vector, as in `shape = {size}`.
-if cpp.get_id() == 'gcc' and cpp.version().version_compare('>=12.4') and cpp.version().version_compare('<13')
-  add_project_arguments('-Wno-array-bounds', language: 'cpp')
 endif
 
 # Parsing headers dominates compile time, so libraries use unity builds. Names in anonymous namespaces must
@@ -90,9 +79,6 @@ foreach library : [
     missing += '@0@ @1@ or later (@2@)'.format(library[1], library[2], library[3])
   endif
 endforeach
-if not cpp.has_header('tl/expected.hpp')
-  missing += 'tl/expected.hpp (libexpected-dev)'
-endif
 protoc = find_program('protoc', required: false)
 if not protoc.found()
   missing += 'protoc (protobuf-compiler)'
@@ -106,8 +92,8 @@ if not boost_dep.found()
   endif
   boost_dep = declare_dependency(compile_args: '-DBOOST_ALL_NO_LIB')
 endif
-if cpp.get_id() == 'gcc' and cpp.version().version_compare('<12')
-  missing += 'GCC 12 or later (g++)'
+if cpp.get_id() == 'gcc' and cpp.version().version_compare('<16')
+  missing += 'GCC 16 or later (g++)'
 endif
 if missing.length() > 0
   error('these dependencies are missing:\n  ' + '\n  '.join(missing) +

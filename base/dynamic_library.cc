@@ -145,7 +145,7 @@ Result<DynamicLibrary> DynamicLibrary::open(const std::vector<std::string>& cand
   const std::vector<std::string> all = with_conda_paths(candidates);
   for (const std::string& candidate : all) {
     if (const auto file = selected_file(candidate))
-      return open_selected(*file, parts).map([](void* handle) { return DynamicLibrary(handle); });
+      return open_selected(*file, parts).transform([](void* handle) { return DynamicLibrary(handle); });
     if (is_suitable != nullptr && candidate != all.back() && is_rejected_in_child(candidate, is_suitable))
       continue;
     if (void* handle = ::dlopen(candidate.c_str(), kLoadFlags)) return DynamicLibrary(handle);

@@ -5,9 +5,9 @@
 // path return a plain Errc, because they fail frequently and building a string would be too slow.
 #pragma once
 
+#include <expected>
 #include <string>
 #include <string_view>
-#include <tl/expected.hpp>
 #include <utility>
 
 namespace gossamer {
@@ -42,9 +42,9 @@ struct Error {
 };
 
 template <class T = void>
-using Result = tl::expected<T, Error>;
+using Result = std::expected<T, Error>;
 
-using Failure = tl::unexpected<Error>;
+using Failure = std::unexpected<Error>;
 
 inline Failure fail(Errc code, std::string message) { return Failure(Error{code, std::move(message)}); }
 

@@ -72,12 +72,13 @@ Result<> measure_host(const Flags& flags, const Kernels* kernels, const ShowRow&
                                     })};
   const KernelTimer time = [](const std::function<Result<>()>& work) {
     const Time start = SteadyClock().now();
-    return work().map([&] { return seconds(SteadyClock().now() - start); });
+    return work().transform([&] { return seconds(SteadyClock().now() - start); });
   };
   for (const KernelCase& entry : cases) {
     if (entry.name.find(flags.only) == std::string::npos) continue;
     std::ranges::fill(v.out, 0.0f);  // decoders add to it
-    GOSSAMER_TRY(measure_case(entry, entry.read_bound ? read : copy, n, flags.repetitions, time).map(show));
+    GOSSAMER_TRY(
+        measure_case(entry, entry.read_bound ? read : copy, n, flags.repetitions, time).transform(show));
   }
   return {};
 }

@@ -355,7 +355,7 @@ class FabricAgent {
     GOSSAMER_TRY(tester_.connect(to, from));
     if (!to) return 0;
     if (command.action() == DoctorCommand::LATENCY) return tester_.latency(*to);
-    if (command.action() == DoctorCommand::GOSSIP) return tester_.gossip(*to).map([] { return 1.0; });
+    if (command.action() == DoctorCommand::GOSSIP) return tester_.gossip(*to).transform([] { return 1.0; });
     const Time start = env_.clock->now();
     const double waited = cpu_wait_seconds();
     const Result<double> bandwidth =

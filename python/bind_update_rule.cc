@@ -125,7 +125,7 @@ class PythonUpdateRule {
     owner_.call([&](Worker& worker) -> Result<> {
       if (auto* const gpu = static_cast<DeviceStream*>(worker.device())) {
         gpu->divert(owner_.state().model().stream, [&] { run(*gpu); });
-        return gpu->reached(0).map([](bool) {});  // reports a failed launch without waiting
+        return gpu->reached(0).transform([](bool) {});  // reports a failed launch without waiting
       }
       Stream host;
       run(host);

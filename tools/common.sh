@@ -20,7 +20,7 @@ print_help() { sed -n '2,/^set /{/^set /!s/^# \{0,1\}//p}' "$0"; }
 # The Python environment that Gossamer is built for and installed in. A conda environment qualifies only if it has the
 # libraries of environment.yml, because its Python and the system's libraries may not work in one process.
 conda=
-if [ -n "${CONDA_PREFIX:-}" ] && [ -e "$CONDA_PREFIX/include/tl/expected.hpp" ]; then conda=$CONDA_PREFIX; fi
+if [ -n "${CONDA_PREFIX:-}" ] && [ -e "$CONDA_PREFIX/include/CLI/CLI.hpp" ]; then conda=$CONDA_PREFIX; fi
 environment=${VIRTUAL_ENV:-${conda:-$root/.venv}}
 python=$environment/bin/python
 
@@ -34,7 +34,7 @@ remove_conda_optimization_flags() {
 }
 if [ -n "$conda" ]; then remove_conda_optimization_flags; fi
 
-build_tools=('meson-python>=0.18' 'nanobind>=3.1' 'pip>=24')
+build_tools=('meson>=1.4' 'meson-python>=0.18' 'nanobind>=3.1' 'pip>=24')
 # The environment of environment.yml, if these scripts create it. An installation that was built in it loads its
 # libraries, so it is outside of build/.
 own_conda=$root/.conda
@@ -74,6 +74,17 @@ use_own_conda_environment() {
   export CXX="ccache $CXX"  # Meson adds ccache only to a compiler that it has chosen itself
 }
 
+# CUDA 12 cannot parse the headers of the conda environment's GCC, so its nvcc gets an older one, in build/.
+use_nvcc_host_compiler() {
+  local version prefix=$root/build/nvcc-host
+  version=$(PATH=$PATH:/usr/local/cuda/bin nvcc --version 2>/dev/null) || return 0
+  [[ -n $conda && $version == *"release 12."* && -z ${NVCC_PREPEND_FLAGS:-} ]] || return 0
+  mkdir -p "$root/build"
+  printf '%s\n' 'channels: [conda-forge, nodefaults]' 'dependencies: [gxx=12, sysroot_linux-64=2.28]' >"$prefix.yml"
+  create_conda_environment "$prefix.yml" "$prefix"
+  export NVCC_PREPEND_FLAGS="-ccbin $prefix/bin/g++"
+}
+
 # Provides the compiler and the libraries: from the system's packages if possible, and otherwise from conda-forge.
 use_toolchain() {
   if [ -n "$conda" ]; then return 0; fi
@@ -90,6 +101,7 @@ use_toolchain() {
 # Installs the dependencies of the build, creates the environment if necessary, and puts it first on PATH.
 use_environment() {
   use_toolchain
+  use_nvcc_host_compiler
   if [ ! -x "$python" ]; then
     [ "$environment" = "$root/.venv" ] || die "the active environment $environment has no Python" \
       "Install Python in it, or deactivate it."
@@ -106,8 +118,7 @@ use_environment() {
 }
 
 # Meson builds the extension module for the interpreter that it runs under.
-run_under=()  # a wrapper such as setarch with its arguments
-meson() { "${run_under[@]}" "$python" -m mesonbuild.mesonmain "$@"; }
+meson() { "$python" -m mesonbuild.mesonmain "$@"; }
 
 # supervise COMMAND...: runs the command in its own process group, and returns its exit status. If this script is
 # interrupted, the whole group gets SIGTERM, and SIGKILL ten seconds later.

@@ -70,7 +70,7 @@ def check(files: Iterable[Path], flags: Flags, directory: Path) -> bool:
         # The filter compares the paths by which the files were included, so all must be absolute.
         absolute = [f"-I{(directory / flag[2:]).resolve()}" if flag[:2] == "-I" else flag for flag in flags]
         options = f"--config-file={ROOT / '.clang-tidy'}", "--header-filter=.*", f"--line-filter={only_these}"
-        command = ["clang-tidy-14", "--quiet", *options, unit.name, "--", *absolute, "-w"]
+        command = ["clang-tidy-22", "--quiet", *options, unit.name, "--", *absolute, "-w"]
         return subprocess.run(command, cwd=directory, check=False).returncode == 0
 
 

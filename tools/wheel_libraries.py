@@ -20,7 +20,6 @@ PREFIX = Path(os.environ["CONDA_PREFIX"])
 # The conda packages that are bundled or compiled in.
 PACKAGES = [
     "cli11",
-    "cpp-expected",
     "eigen",
     "fmt",
     "libabseil",

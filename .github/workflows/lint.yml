@@ -17,7 +17,7 @@ jobs:
   clang-tidy:
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    container: buildpack-deps:bookworm-scm
+    container: gcc:16
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: tools/tidy

@@ -20,7 +20,7 @@ jobs:
         shard: [1, 2, 3, 4, 5, 6, 7, 8]
     # The tests create network namespaces and mount file systems, and need an init process to reap orphans.
     container:
-      image: buildpack-deps:bookworm-scm
+      image: gcc:16
       options: --privileged --init --shm-size=4g
     env:
       CCACHE_DIR: /ccache

@@ -17,14 +17,12 @@ jobs:
       matrix:
         sanitizer: [address, thread]
     container:
-      image: buildpack-deps:bookworm-scm
+      image: gcc:16
       options: --privileged --init --shm-size=4g
     env:
       TEST_HOST_LACKS: nvcc datasets cgroup-v1
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
-      # The sanitizers of Debian 12 crash with the 32 bits of address randomization that the runner's kernel uses.
-      - run: echo 28 > /proc/sys/vm/mmap_rnd_bits
       - run: tests/run --sanitize ${{ matrix.sanitizer }}
       - if: failure()
         uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02  # v4.6.2
@@ -38,11 +36,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      image: buildpack-deps:bookworm-scm
+      image: gcc:16
       options: --privileged --init
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
-      - run: echo 28 > /proc/sys/vm/mmap_rnd_bits
       - run: tools/setup test
       - run: tests/fuzz/run --seconds 600
       - if: failure()
@@ -60,7 +57,7 @@ jobs:
       matrix:
         suite: [vm, chaos]
     container:
-      image: buildpack-deps:bookworm-scm
+      image: gcc:16
       options: --privileged --init --shm-size=4g
     env:
       TEST_HOST_LACKS: nvcc datasets cgroup-v1

@@ -19,7 +19,7 @@ jobs:
     timeout-minutes: 120
     # The tests create network namespaces and mount file systems, and need an init process to reap orphans.
     container:
-      image: buildpack-deps:bookworm-scm
+      image: gcc:16
       options: --privileged --init --shm-size=4g
     env:
       CCACHE_DIR: /ccache
@@ -46,7 +46,7 @@ jobs:
   aarch64:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
-    container: buildpack-deps:bookworm-scm
+    container: gcc:16
     steps:
       - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262  # v4.4.0
       - run: tests/aarch64/run

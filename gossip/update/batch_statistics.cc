@@ -177,7 +177,7 @@ const BatchStatistics::Record& BatchStatistics::Quantity::draw(double own, std::
   double total = 0;
   double recency = 1;
   for (std::size_t age = 0; age < history.size(); ++age) {
-    const Record& record = history.rbegin()[age];
+    const Record& record = history[history.size() - 1 - age];
     double weight = recency * similarity_of(own, record.own);
     if (record.subset != subset) weight *= kOtherSubsetWeight;
     total += weight;

@@ -18,6 +18,10 @@ VIRTUAL_ARCHITECTURE = "compute_75"
 ARCHITECTURE = f"-arch={VIRTUAL_ARCHITECTURE}"
 PTX_VERSION = "8.0"  # CUDA 12.0
 GPUS = "80,90,100,120"  # Ampere and Ada, Hopper, and both kinds of Blackwell
+HOST_COMPILER_HINT = (
+    "If these errors are in the compiler's own headers, it is too new for this nvcc. Use CUDA 13, or select "
+    'an older one for the kernels with NVCC_PREPEND_FLAGS="-ccbin g++-12".'
+)
 
 
 def main() -> int:
@@ -29,9 +33,12 @@ def main() -> int:
     parser.add_argument("flags", nargs=argparse.REMAINDER, help="further arguments for nvcc")
     args = parser.parse_args()
 
-    flags = ["-std=c++20", "-O3", "--fmad=false", "--expt-relaxed-constexpr", f"-I{HERE.parents[1]}"]
+    # nvcc knows no later standard. The host compiler only preprocesses, so it may be newer than the toolkit.
+    flags = ["-std=c++20", "--allow-unsupported-compiler"]
+    flags += ["-O3", "--fmad=false", "--expt-relaxed-constexpr", f"-I{HERE.parents[1]}"]
     command = [args.nvcc, *flags, *args.flags, ARCHITECTURE, "-ptx", HERE / "kernels.cu", "-o", args.ptx]
     if status := subprocess.call(command):
+        print(HOST_COMPILER_HINT, file=sys.stderr)
         return status
     ptx = re.sub(r"^\.version .*", f".version {PTX_VERSION}", args.ptx.read_text(), flags=re.M)
     args.ptx.write_text(ptx)

@@ -54,7 +54,7 @@ Result<> CheckpointSpace::survey(const std::string& directory, const std::string
     held_bytes_ = saves ? checkpoint_bytes(directory) : 0;
     directory_ = directory;
     own_disk_ = mark.id();
-    status = env_.node.agree(gather_disks(env_.node, group, own_disk_)).map([&](auto disks) {
+    status = env_.node.agree(gather_disks(env_.node, group, own_disk_)).transform([&](auto disks) {
       disks_ = std::move(disks);
       stage_ = Stage::first_step;
     });

@@ -57,7 +57,7 @@ Result<std::string> FrameworkJob::default_directory(const std::string& fresh,
   const RestartableJob job(process_environment(), ++loops);
   GOSSAMER_TRY_ASSIGN(const std::string found, job.find_directory(earlier));
   if (!found.empty()) return found;
-  return job.mark_directory(fresh).map([&] { return fresh; });
+  return job.mark_directory(fresh).transform([&] { return fresh; });
 }
 
 FrameworkJob::FrameworkJob(const std::string& directory, std::uint64_t steps, double epochs)

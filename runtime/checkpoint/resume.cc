@@ -515,7 +515,7 @@ class StartReader {
       if (target) std::ranges::copy(chunk, copy->data() + offset);
     }
     if (!target) return {};
-    return StateFile::parse(copy->span(), copy).map([&](const StateFile& file) { *target = file; });
+    return StateFile::parse(copy->span(), copy).transform([&](const StateFile& file) { *target = file; });
   }
 
   ExchangeSession& session_;

@@ -514,9 +514,8 @@ class StartPlanner {
     const bool shared = !newest.elastic && std::ranges::any_of(replicas, shares_steps);
     const std::uint64_t last = replicas.back().job_step();
     const std::uint64_t step = shared ? last : replicas.front().job_step();
-    const std::span<const SavedReplica> sources(  // Clang 14 cannot compile ranges::equal_range()
-        std::ranges::lower_bound(replicas, step, {}, &SavedReplica::job_step),
-        std::ranges::upper_bound(replicas, step, {}, &SavedReplica::job_step));
+    const std::span<const SavedReplica> sources =
+        std::ranges::equal_range(replicas, step, {}, &SavedReplica::job_step);
     start_from_average(newest, replicas, request_.exchanges_gradients ? sources.first(1) : sources);
     for (auto& [rank, start] : plan_.resume->ranks) start.step = shared ? last : first;
     if (shared || first == last) return;
@@ -603,7 +602,7 @@ class StartPlanner {
   void report_unreadable(const SavedReplica& replica) {
     const std::string path = request_.source.directory_of(replica.step) + replica.files.front().name;
     std::string error = damage_of(replica);
-    if (error.empty()) error = system_failure("cannot read", path, ENOENT).value().message;
+    if (error.empty()) error = system_failure("cannot read", path, ENOENT).error().message;
     report({replica.peer, replica.step, error});
   }
 

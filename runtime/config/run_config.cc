@@ -868,8 +868,7 @@ std::vector<std::string> misspelled_variables(const Environment& environment) {
   std::vector<std::string> variables(std::begin(kReservedVariables), std::end(kReservedVariables));
   for (const std::string& key : keys) variables.push_back(env_var_name(key));
   std::vector<std::string> found;
-  for (const auto& entry : environment) {
-    const std::string& variable = entry.first;  // clang 14 cannot capture structured bindings
+  for (const auto& [variable, value] : environment) {
     if (!variable.starts_with("GOSSAMER_") ||
         std::find(variables.begin(), variables.end(), variable) != variables.end())
       continue;

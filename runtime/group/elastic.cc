@@ -396,7 +396,7 @@ void Elastic::leave_if_unroutable() {
                                               view.unreachable(self_).front())};
   for (const PeerId peer : view.unreachable(self_))
     if (are_separated(roster_.peers[self_], roster_.peers[peer]))  // rejoining would not help
-      error_ = separated_peers(roster_.peers[self_], roster_.peers[peer]).value();
+      error_ = separated_peers(roster_.peers[self_], roster_.peers[peer]).error();
 }
 
 // Applies the Membership's output after each event or message.

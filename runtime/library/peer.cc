@@ -214,7 +214,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
       };
     const auto finished = worker.finish(options);
     if (deferred_abort) return Failure(*deferred_abort);
-    return finished.map([](const FinalModel&) {});
+    return finished.transform([](const FinalModel&) {});
   }
 
   // Copies what must stay available after leaving.

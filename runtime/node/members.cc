@@ -84,7 +84,7 @@ Result<std::unique_ptr<NodeMembers>> NodeMembers::join(NodePosition position) {
     const long process = page.processes[rank];
     if (rank == members->rank()) continue;
     auto watched = watch_process(static_cast<pid_t>(process));
-    if (!watched && watched.error().code != Errc::peer_gone) return tl::unexpected(watched.error());
+    if (!watched && watched.error().code != Errc::peer_gone) return Failure(watched.error());
     if (!watched)
       return fail(
           Errc::peer_gone,

@@ -32,7 +32,7 @@ std::set<std::string> list_names(const std::string& directory, std::vector<std::
     names.insert(entry->path().filename());
   // std::errc would also compare the category, of which PyTorch 2.6 brings a second copy into the process.
   if (errors && error && error.value() != ENOENT && error.value() != ENOTDIR)
-    errors->push_back(system_failure("cannot read", directory, error.value()).value().message);
+    errors->push_back(system_failure("cannot read", directory, error.value()).error().message);
   return names;
 }
 

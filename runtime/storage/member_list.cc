@@ -58,7 +58,7 @@ Result<MemberList> parse_member_list(std::string_view json) {
   ObjectReader names(*processes);
   for (const auto& entry : processes->items())
     names(entry.key().c_str(), list.processes[parse_rank(entry.key())]);
-  return names.done().map([&] { return list; });
+  return names.done().transform([&] { return list; });
 }
 
 }  // namespace

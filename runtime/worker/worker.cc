@@ -473,7 +473,7 @@ void Worker::count_dry_run_step() {
 Result<> Worker::run_phases(const Step& step, const StepOptions& options) {
   node_confirmed_step_ = false;
   const Result<Confirmation> confirmation = exchange_and_confirm(step);
-  recovery_->exchanged(confirmation.map([](const Confirmation&) {}));
+  recovery_->exchanged(confirmation.transform([](const Confirmation&) {}));
   GOSSAMER_TRY(confirmation);
   GOSSAMER_TRY(count_step(step));
 

@@ -17,7 +17,7 @@ class LossyDevice final : public DeviceMemory {
   int device() const override { return inner_->device(); }
   std::string name() const override { return inner_->name(); }
   Result<std::byte*> allocate(std::size_t size) override {
-    return inner_->allocate(size).map([&](std::byte* memory) {
+    return inner_->allocate(size).transform([&](std::byte* memory) {
       last_byte_ = memory + size - 1;
       return memory;
     });

@@ -72,7 +72,8 @@ TEST(DeviceEdgeReference, DefersTheErrorsOfTheHost) {
                          std::span<std::byte> signs, std::span<const std::byte> other) -> Result<> {
       if (call == Call::pack) return pack_reference(stream, layout, v, packed);
       if (call == Call::unpack) return unpack_reference(stream, layout, packed, v);
-      if (call == Call::encode) return encode_signs(stream, layout, v, packed, signs).map([](std::size_t) {});
+      if (call == Call::encode)
+        return encode_signs(stream, layout, v, packed, signs).transform([](std::size_t) {});
       if (call == Call::hold) return hold_signs(stream, layout, signs, std::as_writable_bytes(v));
       const HeldExchange held[] = {{other.data(), signs.data(), packed.data(), weight}};
       if (call == Call::finish) return finish_round(stream, layout, {v, held}, nullptr);

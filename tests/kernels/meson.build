@@ -36,14 +36,7 @@ if (host_machine.cpu_family() == 'x86_64' and not sanitized and not get_option('
   race_test = executable('race_test', 'fiber_stream.cc', 'race_test.cc', cpp_args: [tsan, '-g1'],
     link_args: tsan, link_with: [fiber_warp_lib, device_cases_lib],
     override_options: unity + ['optimization=g'], dependencies: [kernels_dep, gtest_dep])
-  # Before GCC 14, ThreadSanitizer fails with 32 bits of address space randomization. A container may not be
-  # allowed to turn that off.
-  fixed_addresses = ['setarch', 'x86_64', '-R']
-  if run_command('env', fixed_addresses, 'true', check: false).returncode() != 0
-    fixed_addresses = []
-  endif
-  test('kernel-races', find_program('env'), args: [fixed_addresses, race_test, '--gtest_filter=-Long*'],
-    protocol: 'gtest', timeout: 600)
-  test('kernel-races-long', find_program('env'), args: [fixed_addresses, race_test, '--gtest_filter=Long*'],
+  test('kernel-races', race_test, args: '--gtest_filter=-Long*', protocol: 'gtest', timeout: 600)
+  test('kernel-races-long', race_test, args: '--gtest_filter=Long*',
     protocol: 'gtest', timeout: 1800, suite: 'long')
 endif

@@ -109,7 +109,7 @@ def test_pkg_config_has_no_private_dependencies(prefix, environment):
 @pytest.mark.parametrize(("version", "found"), [("", True), ("0.1", True), ("0.0", False), ("0.2", False)])
 def test_cmake_package_version(prefix, tmp_path, version, found):
     (tmp_path / "CMakeLists.txt").write_text(
-        f"cmake_minimum_required(VERSION 3.18)\nproject(user NONE)\nfind_package(Gossamer {version} QUIET)\n"
+        f"cmake_minimum_required(VERSION 4.4)\nproject(user NONE)\nfind_package(Gossamer {version} QUIET)\n"
         'message(STATUS "found: ${Gossamer_FOUND}")\n'
     )
     assert f"found: {int(found)}" in run("cmake", ".", f"-DCMAKE_PREFIX_PATH={prefix}", cwd=tmp_path)

@@ -73,7 +73,7 @@ struct Case {
         reasons |= attempted;
         gatherings[self.rank()].push_back({.reasons = attempted, .step = *step, .missed = true});
       };
-      self.poll = self.background = [&] { return driver.poll().map(record_missed); };
+      self.poll = self.background = [&] { return driver.poll().transform(record_missed); };
       for (std::uint64_t step = 1; step <= last_steps[self.rank()] && reasons != all(); ++step) {
         GOSSAMER_TRY(self.compute());
         if (barrier_interval > 0 && step % barrier_interval == 0)
@@ -100,7 +100,7 @@ struct Case {
           ++incomplete;
       }
       safepoints.own().place = Place::finished;
-      return self.finish().map(record_missed);
+      return self.finish().transform(record_missed);
     });
   }
 

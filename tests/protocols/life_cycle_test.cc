@@ -265,7 +265,7 @@ class Job final : private sim::Simulation {
       compute(peer, queue_.now() + kEvaluation);
     }
     GOSSAMER_TRY(worker.loops().end(total, total, "steps"));
-    return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
+    return worker.finish({.lr = 0.1}).transform([](const FinalModel&) {});
   }
 
   // Returns whether to leave the loop. A new process that is alone in the call gets the wrong result. After a
@@ -310,7 +310,7 @@ class Job final : private sim::Simulation {
       }
     }
     if (scenario_.vote == Vote::after_step) GOSSAMER_TRY(worker.session().group().barrier());
-    return worker.finish({.lr = 0.1}).map([](const FinalModel&) {});
+    return worker.finish({.lr = 0.1}).transform([](const FinalModel&) {});
   }
 
   const Scenario scenario_;

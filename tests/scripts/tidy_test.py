@@ -33,8 +33,8 @@ def test_only_the_given_files_are_judged(tmp_path, capfd):
     (tmp_path / "old.h").write_text(MISTAKE.format(name="older"))
     (tmp_path / "clean.cc").write_text('#include "old.h"\n')
     (tmp_path / "new.h").write_text(MISTAKE.format(name="newer"))
-    assert tidy.check([tmp_path / "clean.cc"], ("-std=c++20",), tmp_path)
-    assert not tidy.check([tmp_path / "clean.cc", tmp_path / "new.h"], ("-std=c++20",), tmp_path)
+    assert tidy.check([tmp_path / "clean.cc"], ("-std=c++23",), tmp_path)
+    assert not tidy.check([tmp_path / "clean.cc", tmp_path / "new.h"], ("-std=c++23",), tmp_path)
     findings = capfd.readouterr().out
     assert "new.h:5" in findings
     assert "old.h" not in findings

@@ -20,7 +20,7 @@ void* allocate(std::size_t size, std::size_t alignment) {
 }
 }  // namespace
 
-// At -O1, GCC 12 inlines operator delete but not operator new, and then reports a false mismatch.
+// At -O1, GCC inlines operator delete but not operator new, and then reports a false mismatch.
 #if defined(__GNUC__) && !defined(__clang__)
 #pragma GCC diagnostic ignored "-Wmismatched-new-delete"
 #endif

@@ -236,7 +236,7 @@ void Rendezvous::form_run_alone() {
   wire::Join own = request_;
   if (const auto former = former_address(options_); former && own.address().empty())
     own.set_address(former->host);
-  finish(RendezvousState(own).roster(random_id()).map([](const wire::Roster& roster) {
+  finish(RendezvousState(own).roster(random_id()).transform([](const wire::Roster& roster) {
     return RendezvousResult{roster, roster.coordinator(), {}, nullptr};
   }));
 }

@@ -274,7 +274,7 @@ Result<> make_output_directory(const std::string& directory) {
   std::filesystem::create_directories(directory, error);
   if (!error) return {};
   // Report an I/O error even for ENOENT, which would otherwise mean a missing input.
-  const Error cause = system_failure("cannot create output directory", directory, error.value()).value();
+  const Error cause = system_failure("cannot create output directory", directory, error.value()).error();
   return fail(Errc::io, cause.message);
 }
 

@@ -69,7 +69,7 @@ double run(const std::function<Result<>(Worker&, PeriodicModel&, float rank)>& b
     Worker& worker = *created.value();
     Result<> status = worker.join();
     if (status) status = body(worker, model, static_cast<float>(rank));
-    if (status) status = worker.finish({.combines = false}).map([](FinalModel) {});
+    if (status) status = worker.finish({.combines = false}).transform([](FinalModel) {});
     if (status) status = worker.leave();
     EXPECT_TRUE(status) << status.error().message;
   };

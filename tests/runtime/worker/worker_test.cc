@@ -97,7 +97,7 @@ class WorkerTest : public testing::Test {
       if (status) status = worker.start(script);
       if (status) status = body(worker, script);
       if (status && !worker.checkpoints().stopping() && !script.finished)
-        status = worker.finish({.combines = false}).map([](FinalModel) {});
+        status = worker.finish({.combines = false}).transform([](FinalModel) {});
       if (status) status = worker.leave();
       if (!status) worker.abort(status.error());
       return status ? "" : status.error().message;
@@ -234,7 +234,7 @@ TEST_F(WorkerTest, UnusableCheckpointIsAnError) {
 
 TEST_F(WorkerTest, MissingManifestIsAnErrorUnlessTheSaveWasInterrupted) {
   const Body resume = [&](Worker& worker, Script& script) {
-    return worker.checkpoints().resume(root(script)).map([](StateSource) {});
+    return worker.checkpoints().resume(root(script)).transform([](StateSource) {});
   };
   StateFileWriter(dir_ / "shared", 3, 0, 0).append({});
   must_run(kChoco, 3, resume);

@@ -314,7 +314,9 @@ def test_design_predicts_an_asynchronous_job(algorithm, cluster, racks):
     size, settings = 500_000, ASYNCHRONOUS[algorithm]
     network, peers = describe_cluster(cluster, racks, size)
     best, baseline = design(size, settings, network, peers)
-    plain, _ = simulate_job(1024, settings, network, f"--peers={peers}", steps=300, warm_up=30)
+    # With full uplinks, single runs are up to a quarter faster or slower than the mean.
+    seeded = [settings | {"seed": seed} for seed in range(1, 5)]
+    plain = numpy.mean([simulate_job(1024, each, network, f"--peers={peers}", 300, 30)[0] for each in seeded])
     designed, _ = simulate_job(1024, settings, network, "--topology=designed.yaml", steps=300, warm_up=30)
     assert best["noise"] <= baseline["noise"]
     assert designed <= 1.02 * plain

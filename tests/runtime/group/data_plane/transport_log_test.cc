@@ -74,9 +74,10 @@ TEST_F(TransportLogs, NamesTheNetworkOfLaterRounds) {
 TEST_F(TransportLogs, EveryRankReportsStagingOnce) {
   EXPECT_THAT(update(1), IsEmpty());
   fabric_.used.push_back({.transport = "rc_mlx5", .one_sided = true, .staging_cause = "of a driver"});
-  EXPECT_THAT(update(1), ElementsAre(AllOf(HasSubstr("warning"), HasSubstr("because of a driver"))));
+  EXPECT_THAT(update(1), ElementsAre(HasSubstr("uses rc_mlx5"),
+                                     AllOf(HasSubstr("warning"), HasSubstr("because of a driver"))));
   fabric_.used.push_back({.transport = "posix", .staging_cause = "the GPU is hidden"});
-  EXPECT_THAT(update(1), ElementsAre(EndsWith("because the GPU is hidden")));
+  EXPECT_THAT(update(1), ElementsAre(HasSubstr("uses posix"), EndsWith("because the GPU is hidden")));
   fabric_.used.push_back({.transport = "dc_mlx5", .one_sided = true, .staging_cause = kStagedBySetting});
   EXPECT_THAT(update(1), IsEmpty());
 }

@@ -59,7 +59,8 @@ std::optional<View> read_membership_view(const wire::MembershipView& from, std::
 std::vector<std::byte> serialize_with_version(wire::MembershipMessage& message) {
   message.set_version(kMembershipVersion);
   std::vector<std::byte> bytes(message.ByteSizeLong());
-  message.SerializeWithCachedSizesToArray(reinterpret_cast<std::uint8_t*>(bytes.data()));
+  GOSSAMER_CHECK(message.SerializeToArray(bytes.data(), static_cast<int>(bytes.size())),
+                 "a membership message is smaller than 2 GB");
   return bytes;
 }
 

@@ -45,7 +45,7 @@ std::string encode(const wire::Frame& frame, std::size_t payload_size) {
   put_u32(bytes, kMagic);
   put_u32(bytes, static_cast<std::uint32_t>(body));
   put_u32(bytes, static_cast<std::uint32_t>(payload_size));
-  frame.AppendToString(&bytes);
+  GOSSAMER_CHECK(frame.AppendToString(&bytes), "a frame is smaller than 2 GB");
   return bytes;
 }
 

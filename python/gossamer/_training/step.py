@@ -55,6 +55,7 @@ class TrainingStep:
         losses: Attributes logged values to their steps.
         taken: The steps that this process has ended, unlike the worker's count.
         discards: How often a backward pass or an iteration has found the earlier gradients cleared.
+        optimizer_calls: How often the script has called ``step()``, also in vain.
         updated_in_iteration: Whether an optimizer has run in this iteration of an explicit loop.
     """
 
@@ -95,6 +96,7 @@ class TrainingStep:
         self.losses = LossLog(comm.peer)
         self.taken = 0
         self.discards = 0
+        self.optimizer_calls = 0
         self.updated_in_iteration = False
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
@@ -296,6 +298,7 @@ class TrainingStep:
                 "training under no_sync()"
             )
         self.updated_in_iteration = True
+        self.optimizer_calls += 1
         self.state.call_optimizer()
         if not has_closure:
             self.reduce_for(optimizer)

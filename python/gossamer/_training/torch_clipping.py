@@ -23,7 +23,7 @@ class TorchClipping:
         self._comm = comm
         self._step = step
         self.is_enabled = comm.run.tuned and comm.group.size > 1
-        self._clipped_in = 0  # the value of ``step.taken`` at the last call
+        self._clipped_in = 0, 0  # ``step.taken`` and ``step.optimizer_calls`` at the last call
         self._discards_before: dict[int, int] = {}  # ``step.discards`` at its first call, by a parameter's id
 
     def replacement(self, name: str, parameters: list[Tensor]) -> Callable[..., Any] | None:
@@ -58,15 +58,17 @@ class TorchClipping:
     def _reject_separate_gradients(self, parameters: list[Tensor]) -> None:
         """A step that clips one gradient after another, as DP-SGD does, may rely on the bound for each."""
         step = self._step
-        if self._clipped_in != step.taken or step.state.has_updated:
-            self._clipped_in, self._discards_before = step.taken, {}
+        attempt = step.taken, step.optimizer_calls  # the script may repeat a step whose optimizer has failed
+        if self._clipped_in != attempt or step.state.has_updated:
+            self._clipped_in, self._discards_before = attempt, {}
         for parameter in parameters:
             if self._discards_before.setdefault(id(parameter), step.discards) != step.discards:
                 raise ConfigError(
                     "this step clips several gradients of the same parameters, with zero_grad() between "
                     "them, but under gossip clip_grad_norm_() bounds only an estimate of the peers' mean; to "
                     "bound each one, as for DP-SGD, run backward() and clip_grad_norm_() under no_sync(); if "
-                    "you mean the mean, call gossip.clip_grad_norm_()"
+                    "you mean the mean, call gossip.clip_grad_norm_(); to skip a step, call "
+                    "gossip.skip_step()"
                 )
 
     def clip_grad_value_(self, *args: Any, **kwargs: Any) -> NoReturn:

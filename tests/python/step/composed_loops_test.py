@@ -264,6 +264,10 @@ def expected_error(loop, settings):
     # Without the update rule, PyTorch's clipping cannot wait for the reduction of a window that is short.
     if loop.accumulation == "argument" and loop.clipping == "torch" and "algorithm" in settings:
         return "fewer backward passes than gradient_accumulation_steps"
+    # An unannounced skip looks like the clipping of single samples, whose bound gossip would not keep.
+    is_plain = (loop.loop, loop.gradients, loop.clipping) == ("plain", "backward", "torch")
+    if is_plain and loop.skips and "exact_steps" in settings:
+        return "skip_step"
     # Each iteration is a step, and a step of all-reduce is its reduction.
     if loop.loop == "steps" and skips_without_reducing(loop) and settings.get("algorithm") == "all-reduce":
         return "did not reduce gradients"

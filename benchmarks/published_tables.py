@@ -5,6 +5,7 @@ A page marks each place with `<!-- figures: NAME -->` and `<!-- end of figures -
 
 import itertools
 import json
+import math
 import re
 import statistics
 from collections.abc import Callable
@@ -34,15 +35,14 @@ SIMULATIONS = {
 }
 
 
-def mean_seconds(row: Row) -> float:
-    """Returns the mean time to the target, which is infinite if a seed has missed it."""
-    return float("inf") if None in row["seconds"] else statistics.mean(row["seconds"])
+def median_seconds(row: Row) -> float:
+    """Returns the median time to the target. A seed that has missed it counts as the slowest."""
+    return float(statistics.median(math.inf if each is None else each for each in row["seconds"]))
 
 
 def format_seconds(row: Row) -> str:
-    if missed := row["seconds"].count(None):
-        return f"not reached with {missed} of {len(row['seconds'])} seeds"
-    return f"{mean_seconds(row):.1f} s"
+    seconds = median_seconds(row)
+    return f"{seconds:.1f} s" if math.isfinite(seconds) else "not reached"
 
 
 def situation(row: Row) -> str:
@@ -82,7 +82,7 @@ def times(results: Results) -> str:
                 "Method": row["label"],
                 "Learning rate": f"{row['lr']:g}",
                 "Steps": round(statistics.mean(reached)) if reached else "-",
-                "Mean time": format_seconds(row),
+                "Median time": format_seconds(row),
                 "Each seed": seeds,
             }
         )
@@ -169,7 +169,7 @@ def headlines(results: Results) -> str:
     rows = []
     for _, group in itertools.groupby(results["times"], key=lambda row: row["scenario"]):
         ours, *others = group
-        best = min(others, key=mean_seconds)
+        best = min(others, key=median_seconds)
         rows.append((situation(ours), format_seconds(ours), f"{best['label']}: {format_seconds(best)}"))
     [ring] = [row for row in results["simulation"] if row["name"] == "ring"]
     script = f"A stacked `vmap` script: {ring['alternative']:.1f} s"

@@ -2,7 +2,6 @@
 
 #include <dlfcn.h>
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 #include <link.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -103,7 +102,8 @@ Result<void*> open_selected(const std::filesystem::path& file, const std::vector
   // A part that calls a later one loads here only if it binds lazily. If not, it comes with that later one.
   for (const std::filesystem::path& part : own_parts) ::dlopen(part.c_str(), RTLD_LAZY | RTLD_LOCAL);
 
-  const std::vector<std::string> preload(own_parts.begin(), own_parts.end());
+  std::string preload;
+  for (const std::filesystem::path& part : own_parts) preload += (preload.empty() ? "" : ":") + part.string();
   void* const handle = ::dlopen(file.c_str(), kLoadFlags);
   std::string problem = handle == nullptr ? ::dlerror() : "";
   for (const std::filesystem::path& part : own_parts) {
@@ -111,7 +111,7 @@ Result<void*> open_selected(const std::filesystem::path& file, const std::vector
     if (used == nullptr || used == ::dlopen(part.c_str(), RTLD_LAZY | RTLD_NOLOAD)) continue;
     problem += fmt::format(
         "{}the loader has taken {} from another installation; remove that one, or put {} into LD_PRELOAD",
-        problem.empty() ? "" : "; ", part.filename().string(), fmt::join(preload, ":"));
+        problem.empty() ? "" : "; ", part.filename().string(), preload);
     break;
   }
   if (problem.empty()) return handle;

@@ -266,7 +266,8 @@ def test_queue_is_bounded(value, capacity):
         gossip.barrier()
         if gossip.rank == 1:
             assert len(gossip.receive()) == capacity
-            assert len(gossip.receive(math.inf)) == 1  # there was room again
+            [(sender, again)] = gossip.receive(math.inf)  # there was room again
+            assert sender == 0 and torch.equal(torch.as_tensor(again), torch.as_tensor(value))
             return
         while True:
             with contextlib.suppress(QueueFullError):

@@ -320,6 +320,8 @@ class Engine {
   // Whether all asynchronous replies have been sent, and all sent payloads have been acknowledged (see
   // Channels::drained()). Open rounds and collectives may still have payloads to send.
   bool drained() const;
+  // See Channels::must_poll_for_sends(). A round can end before its own payloads have left.
+  bool must_poll_for_sends() const { return channels_.must_poll_for_sends(); }
 
   // The peers that open rounds and collectives are waiting for, and a peer that blocks publish() by exceeding
   // EngineSetup::max_lag. Sorted, without duplicates.

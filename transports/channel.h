@@ -260,6 +260,8 @@ class Channels {
   // True if every sent payload has been acknowledged and no acknowledgement is waiting to be sent. Ignores
   // peers that are lost, excluded or have departed.
   bool drained() const;
+  // True if a payload will not reach its peer unless poll() is called again.
+  bool must_poll_for_sends() const;
 
   // The time by which poll() must be called, even if the fabric's descriptor does not become readable.
   Time next_deadline() const;

@@ -171,6 +171,7 @@ struct FabricLimits {
   std::size_t puts_in_flight_max = 0;  // per link
   bool device_memory = false;          // allocate_device() works
   bool reliable = true;
+  bool puts_need_polling = false;  // a put may not reach the peer unless the sender polls until it completes
 };
 
 // Bytes sent and received through this fabric, notifications included.

@@ -61,7 +61,12 @@ Result<> WaitLoop::block(Source source, const EngineCondition& done, const Condi
     if ((done_unlocked && done_unlocked()) || (deadline && clock_.now() >= *deadline)) break;
     LockedEngine engine = data_.lock();
     calls_.set_can_reply(!engine->needs_snapshot());
-    if (done && done(*engine)) break;
+    if (done && done(*engine)) {
+      Result<> left = engine.leave();
+      engine.unlock();
+      if (!left) return Failure(peers_.diagnose(std::move(left).error()));
+      break;
+    }
     if (!waiting_since_ && options_.on_wait_toggled) options_.on_wait_toggled();
     waiting_since_ = start;
     // Answer pending requests before the first sleep. They have already been fetched, so they would not wake

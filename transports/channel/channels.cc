@@ -357,6 +357,14 @@ void Channels::deliver_arrivals(channel::Peer& peer, TransportEvents* events) {
   }
 }
 
+bool Channels::must_poll_for_sends() const {
+  if (!environment_->fabric.limits().puts_need_polling) return false;
+  if (sender_->has_puts_in_flight()) return true;
+  for (const auto& [id, peer] : *peers_)
+    if (std::ranges::any_of(peer->outgoing.unacked, &channel::Unacked::awaits_put)) return true;
+  return false;
+}
+
 bool Channels::drained() const {
   for (const auto& [id, peer] : *peers_) {
     if (peer->gone || peer->departed || peer->excluded || !peer->link) continue;

@@ -32,6 +32,7 @@ class Sender {
   // When send_pending() next has work to do.
   Time next_deadline(const Peer& peer) const;
 
+  bool has_puts_in_flight() const { return !puts_.empty(); }
   void on_completion(const Completion& completion);
   void on_ack(Peer& peer, Reader& reader, TransportEvents* events);
   // The peer cannot map our send buffers, so its unacknowledged payloads and all later ones are copied.

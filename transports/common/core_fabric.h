@@ -348,7 +348,8 @@ class CoreFabric final : public Fabric {
     return {.put_size_max = std::size_t{1} << 40,
             .puts_in_flight_max = core_->options().puts_in_flight_max,
             .device_memory = core_->options().device.memory != nullptr,
-            .reliable = true};
+            .reliable = true,
+            .puts_need_polling = Core::kPutsNeedPolling};
   }
   Traffic traffic() const override {
     const auto lock = shared_.lock();

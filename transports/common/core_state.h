@@ -104,6 +104,7 @@ class CoreState {
  public:
   using LinkState = LinkTo<Endpoint>;
   using RegionState = Region;
+  static constexpr bool kPutsNeedPolling = true;  // see FabricLimits
 
   const Options& options() const { return options_; }
   // True if processes on this host are reached through shared memory, without the library.

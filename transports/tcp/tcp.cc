@@ -50,6 +50,7 @@ class Core : public CoreState<Endpoint, RegionMemory, TcpOptions> {
     std::uint64_t region = 0;
   };
   static constexpr std::string_view kName = "tcp";
+  static constexpr bool kPutsNeedPolling = false;  // it has its own threads
 
   explicit Core(TcpOptions options) : CoreState(std::move(options)) {}
 

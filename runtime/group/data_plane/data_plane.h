@@ -51,6 +51,7 @@ class LockedEngine {
   Result<> progress() { return driver_->progress(guard_); }
   Result<> wait(std::optional<Time> deadline = {}) { return driver_->wait(guard_, deadline); }
   Result<> pause(std::optional<Time> deadline) { return driver_->pause(guard_, deadline); }
+  Result<> leave() { return driver_->leave(guard_); }
 
  private:
   Engine* engine_;

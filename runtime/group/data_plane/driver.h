@@ -25,7 +25,7 @@ class Driver {
   // Returns the lock that protects the engine, the transport and the fabric.
   virtual std::unique_lock<std::mutex> lock() = 0;
 
-  // The next three functions require the lock. They release it only while blocked, so no wake-up is lost
+  // The next four functions require the lock. They release it only while blocked, so no wake-up is lost
   // between checking a condition and waiting.
 
   // Drives the engine without blocking. Call it after publishing.
@@ -38,6 +38,9 @@ class Driver {
   // Blocks until the control plane has events, a short timeout expires, or `deadline` has come. The engine
   // keeps serving neighbours.
   virtual Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) = 0;
+
+  // Call when the caller may stop driving the engine for long. Payloads that it has sent still arrive.
+  virtual Result<> leave(std::unique_lock<std::mutex>& /*guard*/) { return {}; }
 
   // Sleeps without driving the engine. Call it without the lock.
   virtual void sleep(Duration length) = 0;

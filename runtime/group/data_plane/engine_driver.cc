@@ -125,6 +125,13 @@ Result<> EngineDriver::pause(std::unique_lock<std::mutex>& guard, std::optional<
   return engine_.step();
 }
 
+Result<> EngineDriver::leave(std::unique_lock<std::mutex>&) {
+  if (running_ || engine_.open_rounds() > 0 || !engine_.must_poll_for_sends()) return {};
+  GOSSAMER_TRY(engine_.step());  // most have only to report their completion
+  if (engine_.must_poll_for_sends()) start_thread();
+  return {};
+}
+
 // The fabric must already be armed. The background thread calls this without the lock.
 void EngineDriver::sleep(Time deadline, int wake_fd) {
   const Duration left = std::max<Duration>(deadline - clock_.now(), std::chrono::milliseconds(1));
@@ -156,7 +163,7 @@ void EngineDriver::run() {
       const Progress progress(engine_);
       const auto result = engine_.step();
       if (!result) error_ = result.error();
-      running_ = background_ || error_ || engine_.transfers().has_detached();
+      running_ = background_ || error_ || engine_.transfers().has_detached() || engine_.must_poll_for_sends();
       if (caller_waits_ && (!result || progress || !running_)) eventfd_write(wake_caller_fd_, 1);
       if (error_ || !running_) return;
       deadline = engine_.next_deadline();

@@ -2,7 +2,8 @@
 //
 // By default the engine runs on the caller's thread, which sleeps on the fabric's descriptor while it waits.
 // When communication overlaps computation, a background thread runs the engine and wakes the caller when a
-// round completes. It also does so for the duration of a detached transfer (gossip/collectives/transfers.h).
+// round completes. It also does so for the duration of a detached transfer (gossip/collectives/transfers.h),
+// and for payloads that the fabric has yet to finish when the caller leaves.
 #pragma once
 
 #include <atomic>
@@ -24,6 +25,7 @@ class EngineDriver final : public Driver {
   Result<> progress(std::unique_lock<std::mutex>& guard) override;
   Result<> wait(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override;
   Result<> pause(std::unique_lock<std::mutex>& guard, std::optional<Time> deadline) override;
+  Result<> leave(std::unique_lock<std::mutex>& guard) override;
   void sleep(Duration length) override { std::this_thread::sleep_for(length); }
 
  private:

@@ -1,9 +1,11 @@
 // The kernels of a step of the default, in the order in which it launches them. See codec_cases.h.
 #include <algorithm>
+#include <array>
 #include <cmath>
 
 #include "benchmarks/codec_cases.h"
 #include "kernels/buffer.h"
+#include "kernels/clipping.h"
 #include "kernels/convert.h"
 #include "kernels/damping.h"
 #include "kernels/edge_reference.h"
@@ -40,6 +42,12 @@ class StepPasses {
 
   Result<> sketch() {
     sketch_gradient(stream_, gradient_.span(), size_, 0, sketches_.span());
+    return {};
+  }
+
+  // REQUIRES: the stream is a DeviceStream.
+  Result<> clip() {
+    scale_gradient(static_cast<DeviceStream&>(stream_), factor_.span().data(), gradient_.span(), size_);
     return {};
   }
 
@@ -91,6 +99,8 @@ class StepPasses {
         stream_.kind() == MemoryKind::host ? 1 : std::min(size_ / kElementsPerWarp + 1, kMaxWarps);
     sketches_ = {&stream_, warps * kGradientSketchWidth};
     gradient_ = {&stream_, 1};
+    factor_ = {&stream_, 1};
+    from_host<float>(&stream_, std::array{0.99f}, factor_.span());
     norm_ = {&stream_, 1};
     divide_into_matrices();
     weights_ = {&stream_, 2 * size_};
@@ -119,7 +129,7 @@ class StepPasses {
   HeldExchange exchanges_[kStepHops];
   Buffer<double> norm_;
   Buffer<device::GradientPart> gradient_;
-  Buffer<float> sketches_;
+  Buffer<float> sketches_, factor_;
   std::vector<DampedMatrix> matrices_;
   std::vector<Buffer<float>> damping_states_;
   DampingWorkspace workspace_;
@@ -142,8 +152,10 @@ void add_step_cases(Stream& stream, const KernelVectors& vectors, std::vector<Ke
       cases->push_back({.name = prefix + name, .bytes = bytes, .run = run, .prepare = prepare});
     };
     add("sketch gradient", width, &StepPasses::sketch);
+    if (stream.kind() != MemoryKind::host) add("clip gradient", 2 * width, &StepPasses::clip);
     add("apply correction", 4 * width, &StepPasses::apply_correction);
-    add("adjust matrices", 3 * width, &StepPasses::damp);
+    // A GPU makes two passes, whereas the rows of the second are still in a CPU's cache.
+    add("adjust matrices", (stream.kind() == MemoryKind::host ? 3 : 5) * width, &StepPasses::damp);
     add("lookahead", 3 * width, &StepPasses::look_ahead);
     for (std::uint32_t hop = 0; hop < kStepHops; ++hop)
       add("encode hop " + std::to_string(hop + 1), width + (hop + 1) * kReference + (2 * hop + 1) * kSigns,

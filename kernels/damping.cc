@@ -15,8 +15,12 @@ namespace {
 
 struct HostLoops {
   template <class Body>
-  void each(std::uint64_t count, const Body& body) const {
-    for (std::uint64_t i = 0; i < count; ++i) body(i);
+  void once(const Body& body) const {
+    body();
+  }
+  template <class Value>
+  void fill(std::uint64_t count, float* out, const Value& value) const {
+    for (std::uint64_t i = 0; i < count; ++i) out[i] = value(i);
   }
   template <class Term>
   double sum(std::uint64_t count, const Term& term) const {
@@ -109,7 +113,9 @@ void adjust_on_host(Stream& stream, const DampedMatrix& matrix, VectorView befor
     for (std::uint64_t block = begin; block < end; ++block)
       BlockAdjuster(matrix, block, before, x, rounding).run();
   });
-  if (matrix.state) matrix.learn(HostLoops());
+  if (!matrix.state) return;
+  matrix.learn_factor(HostLoops());
+  matrix.learn_direction(HostLoops());
 }
 
 void append_segments(VectorView before, VectorView x, std::vector<device::UpdateSegment>& segments) {
@@ -135,8 +141,12 @@ void adjust_on_device(DeviceStream& stream, std::span<const DampedMatrix> matric
   std::vector<device::MatrixEntry> entries;
   std::vector<device::UpdateSegment> segments;
   std::uint64_t rows = 0, strips = 0;
-  for (const DampedMatrix& matrix : matrices) {
+  for (DampedMatrix matrix : matrices) {
     const std::size_t first_segment = segments.size(), size = matrix.rows * matrix.columns;
+    if (!matrix.state) {  // any shape will do, and a lane should have many rows; the last one may be partial
+      matrix.columns = std::min(size, kSumChunk);
+      matrix.rows = device::ceil_div(size, matrix.columns);
+    }
     append_segments(before.subspan(matrix.offset, size), x.subspan(matrix.offset, size), segments);
     entries.push_back({matrix, rows, strips, first_segment, segments.size() - first_segment});
     if (matrix.state) rows += matrix.rows;

@@ -89,17 +89,8 @@ struct DampedMatrix {
   GOSSAMER_HD float* sums(std::uint64_t block) const { return scratch + rows + block * columns; }
   GOSSAMER_HD float pull(float projection) const { return scale * state[kRemoved] * projection; }
 
-  // Updates the state from the scratch memory. `loops` has each(count, body) and sum(count, term), of which
-  // the latter adds doubles in the order of chunk_sum() (kernels/reduce.h).
-  template <class Loops>
-  GOSSAMER_HD void learn(const Loops& loops) const {
-    learn_factor(loops);
-    learn_direction(loops);
-  }
-
- private:
-  GOSSAMER_HD static double square(double value) { return value * value; }
-
+  // These two independent functions update the state from the scratch memory. `loops` has once(body),
+  // fill(count, out, value) and sum(count, term), which adds doubles in the order of chunk_sum() (reduce.h).
   template <class Loops>
   GOSSAMER_HD void learn_factor(const Loops& loops) const {
     constexpr double kMinFactor = 0.15, kPowerDecay = 0.8;
@@ -107,10 +98,10 @@ struct DampedMatrix {
     const double now = loops.sum(rows, [&](std::uint64_t r) { return square(z[r]); });
     const double before = loops.sum(rows, [&](std::uint64_t r) { return square(previous()[r]); });
     const double product = loops.sum(rows, [&](std::uint64_t r) { return double{z[r]} * previous()[r]; });
-    loops.each(rows, [&](std::uint64_t r) { previous()[r] = z[r]; });
+    loops.fill(rows, previous(), [&](std::uint64_t r) { return z[r]; });
     const double power = now + before;
     if (!(now > 0 && before > 0 && power <= FLT_MAX)) return;
-    loops.each(1, [&](std::uint64_t) {
+    loops.once([&] {
       // With few rows, a quotient by this step's power alone would underestimate the correlation.
       const double usual = kPowerDecay * state[kPower] + (1 - kPowerDecay) * power;
       const double excess = (2 * product - threshold * power) / (usual > power ? usual : power);
@@ -126,17 +117,18 @@ struct DampedMatrix {
   GOSSAMER_HD void learn_direction(const Loops& loops) const {
     constexpr double kInertia = 4;
     float* const grown = sums(0);
-    const std::uint64_t count = blocks();
-    const double power = loops.sum(columns, [&](std::uint64_t c) {
-      for (std::uint64_t block = 1; block < count; ++block) grown[c] += sums(block)[c];
-      return square(grown[c]);
-    });
+    for (std::uint64_t block = 1, count = blocks(); block < count; ++block)
+      loops.fill(columns, grown, [&](std::uint64_t c) { return grown[c] + sums(block)[c]; });
+    const double power = loops.sum(columns, [&](std::uint64_t c) { return square(grown[c]); });
     if (!(power > 0 && power <= DBL_MAX)) return;
     const double weight = 1 / std::sqrt(power);
     const auto blend = [&](std::uint64_t c) { return kInertia * direction()[c] + weight * grown[c]; };
     const double unit = 1 / std::sqrt(loops.sum(columns, [&](std::uint64_t c) { return square(blend(c)); }));
-    loops.each(columns, [&](std::uint64_t c) { direction()[c] = static_cast<float>(unit * blend(c)); });
+    loops.fill(columns, direction(), [&](std::uint64_t c) { return static_cast<float>(unit * blend(c)); });
   }
+
+ private:
+  GOSSAMER_HD static double square(double value) { return value * value; }
 };
 
 }  // namespace gossamer

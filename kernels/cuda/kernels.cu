@@ -6,8 +6,16 @@
 
 namespace gossamer::cuda {
 
+// A kernel that would take all registers of a thread asks for more blocks per multiprocessor instead.
+template <class Kernel>
+constexpr unsigned min_blocks() {
+  if constexpr (requires { Kernel::kMinBlocks; }) return Kernel::kMinBlocks;
+  return 0;
+}
+
 template <unsigned kId, class Kernel>
-__global__ void __launch_bounds__(kThreadsPerBlock) run(const __grid_constant__ Kernel kernel) {
+__global__ void __launch_bounds__(kThreadsPerBlock, min_blocks<Kernel>())
+    run(const __grid_constant__ Kernel kernel) {
   const std::uint64_t index =
       blockIdx.x * std::uint64_t{kThreadsPerBlock / device::kLanes} + threadIdx.x / device::kLanes;
   if (index >= kernel.warps()) return;

@@ -10,7 +10,7 @@
 
 namespace gossamer::cuda {
 
-inline constexpr unsigned kThreadsPerBlock = 256;
+inline constexpr unsigned kThreadsPerBlock = 128;
 
 // Whether a type of work has one kernel per Code.
 template <class Work>

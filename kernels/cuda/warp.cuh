@@ -15,6 +15,12 @@ class Warp {
     __device__ T& operator[](unsigned) { return local; }
   };
 
+  __device__ static unsigned lane() { return threadIdx.x % device::kLanes; }
+  template <class T>
+  __device__ T shuffle(T value, unsigned source) {
+    return __shfl_sync(kAll, value, source);
+  }
+
   template <class F>
   __device__ void each(F f) {
     f(lane());
@@ -78,7 +84,6 @@ class Warp {
 
  private:
   static constexpr unsigned kAll = 0xffffffffu;
-  __device__ static unsigned lane() { return threadIdx.x % device::kLanes; }
   __device__ static unsigned long long* wide(std::uint64_t* p) {
     return reinterpret_cast<unsigned long long*>(p);
   }

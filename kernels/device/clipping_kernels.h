@@ -63,33 +63,64 @@ struct DecideClipping {
   }
 };
 
-// Its warps nearly always return at once, so there are few of them, and each takes a share of every part.
-struct SaveSpike {
-  static constexpr std::uint64_t kMaxWarps = 2048;
+// The parts of a gradient, for kernels that often return at once. They therefore have few warps, each of
+// which takes many blocks of the vector in turn.
+struct GradientBlocks {
+  static constexpr std::uint64_t kMaxWarps = 16384;
 
-  const ClippingDecision* decision = nullptr;
   const GradientPart* parts = nullptr;
   std::uint64_t count = 0;  // of the parts
-  std::uint16_t* saved = nullptr;
-  std::uint64_t size = 0;  // of `saved`
+  std::uint64_t size = 0;   // of the vector
 
   GOSSAMER_HD std::uint64_t warps() const { return smaller(size / kSumChunk + 1, kMaxWarps); }
 
-  template <class Warp>
-  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    warp.each([&](unsigned lane) { copy(index * kLanes + lane, warps() * kLanes); });
-  }
-
-  // Copies the elements first, first + stride, ... of each part.
-  GOSSAMER_HD void copy(std::uint64_t first, std::uint64_t stride) const {
-    if (decision->is_spike == 0) return;
-    for (std::uint64_t index = 0; index < count; ++index) {
-      const GradientPart part = parts[index];
-      for (std::uint64_t i = first; i < part.count; i += stride) {
-        const float value = load_as_float(part.data, static_cast<FloatType>(part.type), i);
-        store_as(saved, FloatType::bf16, part.offset + i, value);
+  // Calls use(part, index in it, value, its type) for the elements of one lane of warp `index`.
+  template <class Use>
+  GOSSAMER_HD void for_each(std::uint64_t index, unsigned lane, const Use& use) const {
+    for (std::uint64_t begin = index * kSumChunk; begin < size; begin += warps() * kSumChunk) {
+      const std::uint64_t end = begin + kSumChunk;
+      for (std::uint64_t p = first_part_after(parts, count, begin); p < count && parts[p].offset < end; ++p) {
+        const GradientPart part = parts[p];
+        for_lane_elements(lane, begin < part.offset ? 0 : begin - part.offset,
+                          smaller(end - part.offset, part.count),
+                          {part.data, static_cast<FloatType>(part.type)},
+                          [&](std::uint64_t i, float value, FloatType type) { use(part, i, value, type); });
       }
     }
+  }
+};
+
+struct SaveSpike {
+  const ClippingDecision* decision = nullptr;
+  GradientBlocks gradient;
+  std::uint16_t* saved = nullptr;
+
+  GOSSAMER_HD std::uint64_t warps() const { return gradient.warps(); }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    if (decision->is_spike == 0) return;
+    gradient.for_each(index, warp.lane(),
+                      [&](const GradientPart& part, std::uint64_t i, float value, FloatType) {
+                        store_as(saved, FloatType::bf16, part.offset + i, value);
+                      });
+  }
+};
+
+struct ScaleGradient {
+  const float* factor = nullptr;
+  GradientBlocks gradient;
+
+  GOSSAMER_HD std::uint64_t warps() const { return gradient.warps(); }
+
+  template <class Warp>
+  GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
+    const float by = *factor;
+    if (by == 1) return;
+    gradient.for_each(index, warp.lane(),
+                      [&](const GradientPart& part, std::uint64_t i, float value, FloatType type) {
+                        store_as(const_cast<void*>(part.data), type, i, by * value);
+                      });
   }
 };
 

@@ -102,9 +102,60 @@ struct SegmentTable {
   }
 };
 
+// These two halves of load_as_float() let a kernel start further loads before it waits for one.
+GOSSAMER_HD inline std::uint32_t load_bits(const void* data, FloatType type, std::uint64_t i) {
+  if (type == FloatType::fp32) return float_bits(static_cast<const float*>(data)[i]);
+  return static_cast<const std::uint16_t*>(data)[i];
+}
+GOSSAMER_HD inline float float_from(FloatType type, std::uint32_t bits) {
+  return type == FloatType::fp32 ? float_of(bits) : decode_16bit(type == FloatType::bf16, bits);
+}
+
 GOSSAMER_HD inline float load_as_float(const void* data, FloatType type, std::uint64_t i) {
-  if (type == FloatType::fp32) return static_cast<const float*>(data)[i];
-  return decode_16bit(type == FloatType::bf16, static_cast<const std::uint16_t*>(data)[i]);
+  return float_from(type, load_bits(data, type, i));
+}
+
+// Calls body(a, b). For the usual types, these are constants, so that the elements need no tests of their
+// own.
+template <class Body>
+GOSSAMER_HD void with_types(FloatType a, FloatType b, const Body& body) {
+  if (a == FloatType::fp32 && b == FloatType::fp32)
+    body(FloatType::fp32, FloatType::fp32);
+  else if (a == FloatType::bf16 && b == FloatType::bf16)
+    body(FloatType::bf16, FloatType::bf16);
+  else
+    body(a, b);
+}
+
+// Elements in any format. Null reads as zeros.
+struct TypedArray {
+  const void* data = nullptr;
+  FloatType type = FloatType::fp32;
+};
+
+// Calls use(i, a[i], b[i], a's type, b's type) for a lane's share of the indices from `begin` to `end`.
+template <class Use>
+GOSSAMER_HD void for_lane_pairs(unsigned lane, std::uint64_t begin, std::uint64_t end, TypedArray a,
+                                TypedArray b, const Use& use) {
+  with_types(a.type, b.type, [&](FloatType a_type, FloatType b_type) {
+    const auto load = [&](std::uint64_t i) {
+      return Words<2>{{a.data ? load_bits(a.data, a_type, i) : 0, b.data ? load_bits(b.data, b_type, i) : 0}};
+    };
+    for_lane_loaded<kLoadsAhead>(lane, begin, end, load, [&](std::uint64_t i, const Words<2>& bits) {
+      use(i, float_from(a_type, bits.v[0]), float_from(b_type, bits.v[1]), a_type, b_type);
+    });
+  });
+}
+
+// Likewise use(i, array[i], its type). REQUIRES: the array is not null.
+template <class Use>
+GOSSAMER_HD void for_lane_elements(unsigned lane, std::uint64_t begin, std::uint64_t end, TypedArray array,
+                                   const Use& use) {
+  with_types(array.type, array.type, [&](FloatType type, FloatType) {
+    for_lane_loaded<2 * kLoadsAhead>(
+        lane, begin, end, [&](std::uint64_t i) { return load_bits(array.data, type, i); },
+        [&](std::uint64_t i, std::uint32_t bits) { use(i, float_from(type, bits), type); });
+  });
 }
 
 // Rounds like Store16Bit, and returns the value that it has stored.
@@ -145,13 +196,11 @@ struct UpdateSegments {
     const auto begin = static_cast<std::uint32_t>(index * kElementsPerWarp);
     const auto update = [&](const SegmentTable::Entry& entry, std::uint32_t start, std::uint32_t first,
                             std::uint32_t last) {
-      warp.each([&](unsigned lane) {
-        for (std::uint32_t i = first + lane; i < last; i += kLanes) {
-          float x = entry.from ? load_as_float(entry.from, entry.from_type, i) : 0;
-          if (a != 0) x = a * load_as_float(entry.to, entry.to_type, i) + x;
-          store_as(entry.to, entry.to_type, i, x, stochastic, counter + start);
-        }
-      });
+      for_lane_pairs(warp.lane(), first, last, {entry.from, entry.from_type},
+                     {a != 0 ? entry.to : nullptr, entry.to_type},
+                     [&](std::uint64_t i, float x, float old, FloatType, FloatType to_type) {
+                       store_as(entry.to, to_type, i, a != 0 ? a * old + x : x, stochastic, counter + start);
+                     });
     };
     table.for_each(begin, begin + static_cast<std::uint32_t>(kElementsPerWarp), update);
   }
@@ -171,9 +220,9 @@ struct MaxMagnitudes {
                              std::uint32_t last) {
       const std::uint32_t largest = warp.max([&](unsigned lane) {
         std::uint32_t lane_max = 0;
-        GOSSAMER_UNROLL_BY(8)
-        for (std::uint32_t i = first + lane; i < last; i += kLanes)
-          lane_max = larger(lane_max, magnitude_bits(load_as_float(entry.from, entry.from_type, i)));
+        for_lane_elements(
+            lane, first, last, {entry.from, entry.from_type},
+            [&](std::uint64_t, float x, FloatType) { lane_max = larger(lane_max, magnitude_bits(x)); });
         return lane_max;
       });
       warp.once([&] { Warp::atomic_max(static_cast<std::uint32_t*>(entry.to), largest); });
@@ -206,14 +255,13 @@ struct SegmentPairs {
     return pairs[entry_at(pairs, size, index, &SegmentPair::first_warp)];
   }
 
-  // Calls visit(index in the pair, x, other) for one lane's elements.
-  template <class Visit>
+  // Calls for_lane_pairs() with x and other, and one lane's indices in the pair.
+  template <class Use>
   GOSSAMER_HD static void for_elements(const SegmentPair& pair, std::uint64_t index, unsigned lane,
-                                       const Visit& visit) {
+                                       const Use& use) {
     const std::uint64_t begin = (index - pair.first_warp) * kElementsPerWarp;
-    for (std::uint64_t i = begin + lane; i < smaller(begin + kElementsPerWarp, pair.count); i += kLanes)
-      visit(i, pair.x ? load_as_float(pair.x, pair.x_type, i) : 0,
-            pair.other ? load_as_float(pair.other, pair.other_type, i) : 0);
+    for_lane_pairs(lane, begin, smaller(begin + kElementsPerWarp, pair.count), {pair.x, pair.x_type},
+                   {pair.other, pair.other_type}, use);
   }
 };
 
@@ -227,12 +275,11 @@ struct AddAndCopy {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const SegmentPair pair = table.of_warp(index);
-    warp.each([&](unsigned lane) {
-      SegmentPairs::for_elements(pair, index, lane, [&](std::uint64_t i, float x, float other) {
-        if (pair.x) x = store_as(pair.x, pair.x_type, i, x + other, true, counter + pair.offset);
-        if (pair.other) store_as(pair.other, pair.other_type, i, x);
-      });
-    });
+    const auto add = [&](std::uint64_t i, float x, float other, FloatType x_type, FloatType other_type) {
+      if (pair.x) x = store_as(pair.x, x_type, i, x + other, true, counter + pair.offset);
+      if (pair.other) store_as(pair.other, other_type, i, x);
+    };
+    SegmentPairs::for_elements(pair, index, warp.lane(), add);
   }
 };
 
@@ -245,16 +292,14 @@ struct Extrapolate {
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
     const SegmentPair pair = table.of_warp(index);
-    const std::uint32_t limit = overflow_bits(pair.other_type);
-    const std::uint32_t largest = warp.max([&](unsigned lane) {
-      std::uint32_t lane_max = 0;
-      SegmentPairs::for_elements(pair, index, lane, [&](std::uint64_t i, float x, float previous) {
-        lane_max = larger(lane_max, magnitude_bits(x));
-        if (pair.other)
-          store_as(pair.other, pair.other_type, i, extrapolated(pair.factor, x, previous, limit));
-      });
-      return lane_max;
-    });
+    std::uint32_t lane_max = 0;
+    const auto predict = [&](std::uint64_t i, float x, float previous, FloatType, FloatType type) {
+      lane_max = larger(lane_max, magnitude_bits(x));
+      if (pair.other)
+        store_as(pair.other, type, i, extrapolated(pair.factor, x, previous, overflow_bits(type)));
+    };
+    SegmentPairs::for_elements(pair, index, warp.lane(), predict);
+    const std::uint32_t largest = warp.max([&](unsigned) { return lane_max; });
     if (pair.max_bits) warp.once([&] { Warp::atomic_max(pair.max_bits, largest); });
   }
 };

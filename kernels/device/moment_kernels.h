@@ -63,11 +63,11 @@ struct ExpandMomentFactors {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t row) const {
-    const WarpLoops<Warp> loops{warp};
-    const double total =
-        loops.sum(matrix.columns, [&](std::uint64_t column) { return column_factor(column); });
+    const double total = WarpLoops<Warp>{warp}.sum(
+        matrix.columns, [&](std::uint64_t column) { return column_factor(column); });
     const float weight = row_weight(row, total);
-    loops.each(matrix.columns, [&](std::uint64_t column) { replace(row, column, weight); });
+    for (std::uint64_t column = warp.lane(); column < matrix.columns; column += kLanes)
+      replace(row, column, weight);
   }
 
   GOSSAMER_HD float column_factor(std::uint64_t column) const { return factors[matrix.rows + column]; }

@@ -79,10 +79,13 @@ struct AddDifference {
 
   template <class Warp>
   GOSSAMER_HD void operator()(Warp& warp, std::uint64_t index) const {
-    elementwise(warp, index, count, [&](std::uint64_t i) {
-      const float by = w * (x[i] - y[i]);
-      out[i] = a == 0 ? by : a * out[i] + by;
-    });
+    const std::uint64_t begin = index * kElementsPerWarp;
+    const auto load = [&](std::uint64_t i) { return Float4{{x[i], y[i], a == 0 ? 0 : out[i]}}; };
+    const auto store = [&](std::uint64_t i, const Float4& loaded) {
+      const float by = w * (loaded.v[0] - loaded.v[1]);
+      out[i] = a == 0 ? by : a * loaded.v[2] + by;
+    };
+    for_lane_loaded<8>(warp.lane(), begin, smaller(begin + kElementsPerWarp, count), load, store);
   }
 };
 
@@ -150,29 +153,16 @@ struct ClipByRms {
 
 // Processes block `index` (kSumChunk elements) and stores its sum of squares in parts[index], using the order
 // in kernels/reduce.h. load(i) reads element i; body(i, loaded) writes it and returns the value to square.
-// Each lane issues several loads before the first store to hide memory latency.
 template <class Warp, class Load, class Body>
 GOSSAMER_HD void squares_of_part(Warp& warp, std::uint64_t index, std::uint64_t count, double* parts,
                                  const Load& load, const Body& body) {
-  constexpr int kAhead = 4;
   const std::uint64_t begin = index * kSumChunk, end = smaller(begin + kSumChunk, count);
   const double sum = warp.sum([&](unsigned lane) {
     double total = 0;
-    std::uint64_t i = begin + lane;
-    for (; i + (kAhead - 1) * kLanes < end; i += kAhead * kLanes) {
-      decltype(load(i)) loaded[kAhead];
-      GOSSAMER_UNROLL
-      for (int a = 0; a < kAhead; ++a) loaded[a] = load(i + static_cast<unsigned>(a) * kLanes);
-      GOSSAMER_UNROLL
-      for (int a = 0; a < kAhead; ++a) {
-        const double v = body(i + static_cast<unsigned>(a) * kLanes, loaded[a]);
-        total += v * v;
-      }
-    }
-    for (; i < end; i += kLanes) {
-      const double v = body(i, load(i));
+    for_lane_loaded<kLoadsAhead>(lane, begin, end, load, [&](std::uint64_t i, const auto& loaded) {
+      const double v = body(i, loaded);
       total += v * v;
-    }
+    });
     return total;
   });
   warp.once([&] { parts[index] = sum; });

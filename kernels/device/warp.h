@@ -13,6 +13,8 @@
 //   ballot(f)                  mask whose bit `lane` is f(lane)
 //   shuffle_xor(v, mask)       v[lane ^ mask] for each lane
 //   broadcast(v, lane)         v[lane]
+//   lane()                     the calling lane, for kernels in which all lanes run the same code throughout
+//   shuffle(value, lane)       the `value` of that lane, which may differ between the calling lanes
 //   exclusive_scan(f, &total)  exclusive prefix sum of f(lane), as std::uint32_t
 //   add(p, n)                  atomic *p += n for an integer or a double; returns the old value
 //   atomic_max(p, n)           atomic *p = max(*p, n)

@@ -49,7 +49,7 @@ using Work = std::variant<
     // Training.
     Each<SgdStep>, Each<AdamwStep>, Each<AddBias>, Each<ReluBackward>, GatherRows, ComputeLoss,
     // The update rule.
-    SketchGradient, DecideClipping, SaveSpike, ReadSamples>;
+    SketchGradient, DecideClipping, SaveSpike, ScaleGradient, ReadSamples>;
 
 // Calls run(kernel). Encode and decode work is dispatched to the kernel for its element format (Code). Every
 // other work item is its own kernel.

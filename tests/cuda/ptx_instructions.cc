@@ -439,7 +439,7 @@ bool decode_opcode(Text opcode, int braced, Instruction& instruction) {
   const Text type = opcode.substr(opcode.rfind('.') + 1);
   std::string name(opcode.substr(0, opcode.rfind('.')));
   // All state spaces share one address space, and there is no cache.
-  for (const Text ignored : {".to", ".global", ".local", ".param", ".nc", ".wb"})
+  for (const Text ignored : {".to", ".global", ".local", ".param", ".nc", ".wb", ".volatile"})
     if (const std::size_t at = name.find(ignored); at != name.npos) name.erase(at, ignored.size());
   instruction.operation =
       name == "mov" && braced >= 0 ? pack_or_unpack(type, braced > 0) : find_operation(name, type);

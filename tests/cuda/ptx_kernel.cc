@@ -59,7 +59,7 @@ class Parser {
     std::string_view word = take_word(rest);
     for (; word.ends_with(':'); word = take_word(rest))
       labels_[std::string(word.substr(0, word.size() - 1))] = program_.code.size();
-    if (word == ".reg" || word == ".pragma") return;
+    if (word == ".reg" || word == ".pragma" || word.starts_with("prefetch.")) return;
     if (word == ".local") {
       program_.local_size = array_size(rest);
       const std::size_t name = rest.find_last_of(" \t") + 1;

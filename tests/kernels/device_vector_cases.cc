@@ -576,10 +576,12 @@ std::vector<float> damp_some_updates(Stream& stream, FloatType type) {
                                         {135, 1, 70, 0.5f},
                                         {210, 260, 2, 1, 1, 0.9f},
                                         {730, 1, 4130, 1, 1, 2},
-                                        {4860, 260, 1, 1.5f, 0.99f, 0.9f}};
-  constexpr std::size_t kSize = 5120;
+                                        {4860, 260, 1, 1.5f, 0.99f, 0.9f},
+                                        {5120, 1, 2 * kSumChunk + 9, 1.25f, 0.99f},
+                                        {5129 + 2 * kSumChunk, 20, 600, 1.5f, 0.99f, 0.9f}};
+  constexpr std::size_t kSize = 17129 + 2 * kSumChunk;
   std::vector<Buffer<float>> states;
-  for (const std::size_t i : {0u, 2u, 3u, 4u})
+  for (const std::size_t i : {0u, 2u, 3u, 4u, 6u})
     matrices[i].state = states.emplace_back(initial_damping_state(stream, matrices[i])).span().data();
   for (const std::size_t i : {1u, 2u}) {
     matrices[i].share = 0.3f;
@@ -654,7 +656,7 @@ std::string check_factored_moments(DeviceStream& stream) {
 
 // The values are small integers, so the order of the sums does not matter. The parts leave gaps.
 std::vector<float> sketch_some_gradients(Stream& stream) {
-  constexpr std::size_t kCount = 700, kSpacing = 811, kParts = 3, kPartials = 2;
+  constexpr std::size_t kCount = 1300, kSpacing = 1411, kParts = 3, kPartials = 2;
   std::vector<float> values(kCount);
   for (std::size_t i = 0; i < kCount; ++i) values[i] = static_cast<float>(i * i % 13) - 6;
   Buffer<float> staging(&stream, kCount), memory(&stream, kParts * kCount);
@@ -735,6 +737,29 @@ std::string check_clipping(DeviceStream& stream) {
   return {};
 }
 
+std::string check_scaling(DeviceStream& stream) {
+  constexpr auto kBf16 = static_cast<std::uint64_t>(FloatType::bf16);
+  const std::vector<float> values = first_integers(kSumChunk + 700);
+  const std::vector<std::uint16_t> codes = {0x3f80, 0xc040, 0x7fc1};  // 1, -3 and a NaN
+  for (const float by : {1.0f, 0.25f}) {
+    const auto wide = buffer_of(stream, values);
+    const auto narrow = buffer_of(stream, codes);
+    const auto parts = buffer_of<device::GradientPart>(
+        stream,
+        {{wide.span().data(), 5, values.size(), 0}, {narrow.span().data(), 3 * kSumChunk - 1, 3, kBf16}});
+    scale_gradient(stream, buffer_of<float>(stream, {by}).span().data(), parts.span(), 4 * kSumChunk);
+
+    std::vector<float> scaled = values;
+    for (float& value : scaled) value *= by;
+    // Multiplying would give the NaN another payload.
+    const auto scaled_codes = by == 1 ? codes : std::vector<std::uint16_t>{0x3e80, 0xbf40, 0x7fff};
+    const std::string found = difference("fp32 gradient", values_of(stream, wide), scaled) +
+                              difference("bf16 gradient", values_of(stream, narrow), scaled_codes);
+    if (!found.empty()) return found;
+  }
+  return {};
+}
+
 std::string check_samples(DeviceStream& stream) {
   const auto values = buffer_of(stream, first_integers(200));
   Buffer<std::uint16_t> codes(&stream, 200);
@@ -769,6 +794,7 @@ std::vector<DeviceCase> vector_cases() {
           {"factored moments", check_factored_moments},
           {"gradient sketch", check_gradient_sketch},
           {"clipping", check_clipping},
+          {"scaled gradients", check_scaling},
           {"strided samples", check_samples},
           {"gathers", check_gather},
           {"trains", check_training_kernels}};

@@ -29,6 +29,12 @@ class FiberWarp {
     T& operator[](unsigned) { return local; }
   };
 
+  unsigned lane() const { return lane_; }
+  template <class T>
+  T shuffle(T value, unsigned source) {
+    return broadcast(PerLane<T>{value}, source);
+  }
+
   template <class F>
   void each(F f) {
     f(lane_);

@@ -19,7 +19,7 @@ using CudaStream = void*;    // cudaStream_t
 inline constexpr Status kSuccess = 0;
 inline constexpr Status kInProgress = 7;
 inline constexpr int kFloat32 = 7;         // ncclDataType_t
-inline constexpr int kAverage = 4;         // ncclRedOp_t
+inline constexpr int kSum = 0;             // ncclRedOp_t
 inline constexpr int kVersionMin = 21400;  // first version with non-blocking communicators
 
 struct UniqueId {

@@ -12,6 +12,8 @@
 
 #include "base/cuda_driver.h"
 #include "base/message.h"
+#include "kernels/cuda/cuda.h"
+#include "kernels/device/vector.h"
 #include "runtime/node/nccl.h"
 #include "runtime/node/node.pb.h"
 #include "runtime/node/node_group.h"
@@ -40,6 +42,7 @@ class NcclGroup final : public NodeGroup {
 
   Result<> start(int device) {
     GOSSAMER_TRY(agree_on_version());
+    GOSSAMER_TRY_ASSIGN(kernels_, make_cuda_stream(device));
     nccl::UniqueId id{};
     if (members_.rank() == 0) GOSSAMER_TRY(to_result(nccl_.ncclGetUniqueId(&id), "creating the unique ID"));
     GOSSAMER_TRY_ASSIGN(const auto ids, members_.all_gather({id.bytes, sizeof id.bytes}));
@@ -61,8 +64,12 @@ class NcclGroup final : public NodeGroup {
   }
 
   Result<> average(std::span<float> vector, void* stream) override {
+    // NVLink switches can add up the terms of a sum, but not those of ncclAvg.
+    const WeightedVector share[] = {{1.0f / static_cast<float>(members_.size()), vector}};
+    kernels_->divert(stream, [&] { weighted_sum(*kernels_, share, vector); });
+    GOSSAMER_TRY(kernels_->reached(0));  // reports a failed launch without waiting
     return call("all-reduce", [&] {
-      return nccl_.ncclAllReduce(vector.data(), vector.data(), vector.size(), nccl::kFloat32, nccl::kAverage,
+      return nccl_.ncclAllReduce(vector.data(), vector.data(), vector.size(), nccl::kFloat32, nccl::kSum,
                                  communicator_, stream);
     });
   }
@@ -189,6 +196,7 @@ class NcclGroup final : public NodeGroup {
 
   const nccl::Library& nccl_;
   NodeMembers& members_;
+  std::unique_ptr<DeviceStream> kernels_;  // only launches on the callers' streams
   SteadyClock clock_;
   std::mutex mutex_;  // serializes NCCL calls
   nccl::Communicator communicator_ = nullptr;

@@ -274,16 +274,9 @@ class NodeCollectives:
         counts: list[int] = numpy.sum([numpy.frombuffer(row, bool, len(flags)) for row in rows], 0).tolist()
         return counts
 
-    def start_sum(self, tensor: Tensor, divides: bool = False) -> PendingSum:
-        """Starts an in-place all-reduce. Call it after a node barrier. See also ``can_divide()``."""
-        options = dist.AllreduceOptions()
-        if divides:
-            options.reduceOp = cast(Any, dist.ReduceOp.AVG)
-        return self._start(tensor, lambda group: group.allreduce([tensor], options))
-
-    def can_divide(self, device: torch.device) -> bool:
-        """Returns whether ``start_sum()`` can divide each term by the number of processes."""
-        return device.type != "cpu" and "nccl" in _backend_for(self._tensors, device).name().lower()
+    def start_sum(self, tensor: Tensor) -> PendingSum:
+        """Starts an in-place all-reduce. Call it after a node barrier."""
+        return self._start(tensor, lambda group: group.allreduce([tensor], dist.AllreduceOptions()))
 
     def backend_name(self, device: torch.device) -> str:
         """Returns the library that carries the tensors of a device, such as "NCCL" or "Gloo"."""

@@ -66,7 +66,6 @@ class NodeReducer:
         self._buckets = _plan_buckets(parameters)
         self._bucket_of = {index: number for number, bucket in enumerate(self._buckets) for index in bucket}
         self._places = [_place(parameters, bucket) for bucket in self._buckets]
-        self._sum_divides = group.can_divide(parameters[0].device)
         self._older: set[int] = set()  # the parameters that had a gradient before the pass
         self.started = False
         self._sent: list[_Sent] = []
@@ -188,25 +187,28 @@ class NodeReducer:
         buffer = torch.empty(places.size + len(flags), dtype=gradient_dtype(first), device=first.device)
         means = dict(zip(bucket, itertools.starmap(buffer.as_strided, places.views), strict=True))
         targets, sources = [], []
-        share = 1 if self._sum_divides else 1 / self._group.size  # a plain sum could overflow
+        # A plain sum could overflow, and NVLink switches cannot compute NCCL's own average.
+        divisor = self._group.size if first.is_cpu else 1  # a GPU divides all at once, to save launches
         with torch.no_grad():
             for index, mean in means.items():
                 gradient = self._parameters[index].grad
                 if gradient is None:
                     mean.zero_()
                 elif gradient.is_sparse:
-                    mean.zero_().add_(gradient, alpha=share)
-                elif self._sum_divides:
+                    mean.zero_().add_(gradient, alpha=1 / divisor)
+                elif first.is_cpu:
+                    torch.div(gradient, divisor, out=mean)
+                else:
                     targets.append(mean)
                     sources.append(gradient)
-                else:
-                    torch.div(gradient, self._group.size, out=mean)
             if targets:
                 torch._foreach_copy_(targets, sources)
+            if not first.is_cpu:
+                buffer.div_(self._group.size)
         tail = buffer[places.size :]
         if flags:
             tail.copy_(torch.frombuffer(bytearray(flags), dtype=torch.uint8))
-        return _Sent(means, self._group.start_sum(buffer, self._sum_divides), tail)
+        return _Sent(means, self._group.start_sum(buffer), tail)
 
     def _to_sparse(self, mean: Tensor, gradient: Tensor | None) -> Tensor:
         """Keeps the rows that any process has. SparseAdam updates a row of zeros, but not a missing row."""

@@ -24,7 +24,7 @@ namespace nccl = gossamer::nccl;
 #if __has_include(<nccl.h>)
 #include <nccl.h>  // compares the declarations in runtime/node/nccl.h with the real ones
 static_assert(ncclSuccess == nccl::kSuccess && ncclInProgress == nccl::kInProgress);
-static_assert(ncclFloat32 == nccl::kFloat32 && ncclAvg == nccl::kAverage);
+static_assert(ncclFloat32 == nccl::kFloat32 && ncclSum == nccl::kSum);
 static_assert(sizeof(ncclResult_t) == sizeof(int) && sizeof(ncclDataType_t) == sizeof(int));
 static_assert(sizeof(ncclUniqueId) == sizeof(nccl::UniqueId));
 static_assert(offsetof(ncclConfig_t, magic) == offsetof(nccl::Config, magic) &&
@@ -132,7 +132,6 @@ void run(const Job* job) {
       for (std::size_t i = 0; i < count; ++i) {
         sum[i] = 0;
         for (int rank = 0; rank < self.ranks; ++rank) sum[i] += all.data[rank][i];
-        sum[i] /= static_cast<float>(self.ranks);
       }
       std::memcpy(job->to + at, sum.data(), size);
     }
@@ -246,7 +245,7 @@ FUNCTION(ncclCommDestroy, int, fake_destroy, (void* communicator)) {
 FUNCTION(ncclAllReduce, int, fake_all_reduce,
          (const void* from, void* to, std::size_t count, int type, int op, void* communicator,
           void* stream)) {
-  if (op != nccl::kAverage) return kInvalidArgument;
+  if (op != nccl::kSum) return kInvalidArgument;
   return enqueue_call(communicator, kAllReduce, from, to, count, type, 0, stream);
 }
 

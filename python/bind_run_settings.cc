@@ -56,6 +56,9 @@ void bind_run_settings(nb::module_& module) {
       "requires_plain_sgd", [](RunSettings& self) { return self.algorithm().own_momentum; },
       "Whether the algorithm applies a momentum of its own.");
   type.def_prop_ro(
+      "checks_memory", [](RunSettings& self) { return self.config().check_memory; },
+      "The setting ``check_memory``.");
+  type.def_prop_ro(
       "averages_gradients", [](RunSettings& self) { return averages_gradients(self.config()); },
       "Whether every step averages the gradients of all peers.");
   type.def(

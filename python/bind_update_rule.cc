@@ -69,6 +69,14 @@ class PythonUpdateRule {
     });
   }
 
+  void scale(std::uintptr_t factor, const AddressRange& parts, std::uint64_t size) {
+    launch([&](Stream& stream) {
+      GOSSAMER_CHECK(stream.kind() != MemoryKind::host, "scale_gradient() needs a GPU");
+      scale_gradient(static_cast<DeviceStream&>(stream), reinterpret_cast<const float*>(factor),
+                     span_at<const device::GradientPart>(parts), size);
+    });
+  }
+
   Clipping settle(const std::string& name, double max_norm, const HostFloats& sketch,
                   const std::tuple<float, float, float>& decision) {
     const HostValues values = share_statistic(sketch);
@@ -180,7 +188,14 @@ void bind_rule_results(nb::module_& module) {
             if (!update.replaces_beta2()) return std::nullopt;
             return update.multipliers.second_moment;
           },
-          "Replaces Adam's beta2, unless it is None.");
+          "Replaces Adam's beta2, unless it is None.")
+      .def_prop_ro(
+          "usual_beta2",
+          [](const ScaledUpdate& update) -> std::optional<double> {
+            if (!update.replaces_beta2()) return std::nullopt;
+            return update.multipliers.usual_second_moment;
+          },
+          "What ``beta2`` would be if the gradient were no spike.");
   nb::class_<MomentumSplit>(module, "MomentumSplit",
                             "An optimizer's settings. See gossip/update/fragment_rule.h.")
       .def_ro("inner", &MomentumSplit::inner, "Replaces the momentum or Adam's beta1.")
@@ -253,6 +268,8 @@ void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
            "See kernels/clipping.h. The arguments are addresses.");
   type.def("save_spike", &Rule::save, "decision"_a, "parts"_a, "saved"_a,
            "See kernels/clipping.h. The arrays are given by address and length.");
+  type.def("scale_gradient", &Rule::scale, "factor"_a, "parts"_a, "size"_a,
+           "See kernels/clipping.h. Requires a GPU. The arrays are given by address and length.");
   type.def("settle_clipping", &Rule::settle, "name"_a, "max_norm"_a, "sketch"_a.noconvert(), "decision"_a,
            "Offers a gradient's sketch to the other peers. Waits for theirs if it is a spike.");
   type.def(

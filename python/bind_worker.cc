@@ -98,6 +98,12 @@ void bind_steps(nb::class_<PythonWorker>& type) {
         return seconds(self.extend_hang_timeout(from_seconds(extension_s)));
       },
       "extension_s"_a, "Adds seconds to ``timeouts.hang``, and returns the previous extension.");
+  type.def(
+      "raise_out_of_memory",
+      [](PythonWorker& self, const std::string& cause) {
+        self.call([&](Worker& worker) { return worker.session().out_of_memory(cause); });
+      },
+      "cause"_a, "Raises an error that lists the settings with which the exchange needs less memory.");
 }
 
 void bind_shares(nb::class_<PythonWorker>& type) {

@@ -122,6 +122,12 @@ void bind_functions(nb::module_& module) {
   module.def(
       "check_device", [](int device) { call_runtime([&] { return make_cuda_stream(device); }); }, "device"_a,
       "Raises an error if the runtime cannot use this CUDA device.");
+  module.def(
+      "cuda_pci_address",
+      [](int device) {
+        return call_runtime([&] { return cuda::PrimaryContext::open(device); }).pci_bus_id();
+      },
+      "device"_a, "Returns the address of the card that has this CUDA device.");
   module.def("has_foreign_members", &has_foreign_members, "Whether an invitation has formed this job.");
   module.def(
       "check_json_depth",

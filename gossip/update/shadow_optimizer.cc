@@ -171,7 +171,7 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
   if (spike_share > 0 || std::ranges::any_of(keys, is_unmeasured)) usual_ratio = mean_ratio(n);
   double usual_beta2 = beta2;
   if (normalization.adam && !is_stale(keys)) usual_beta2 = 1 - (1 - beta2) / n;
-  Multipliers result{.second_moment = usual_beta2};
+  Multipliers result{.second_moment = usual_beta2, .usual_second_moment = usual_beta2};
   if (normalization.adam && spike_share > 0) {
     // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second
     // moment as it does under DDP. The usual beta2 does so only if no other peer shares the spike.

@@ -78,7 +78,8 @@ struct Multipliers {
   double second_moment = 0;  // replaces Normalization::second_moment
   // For each tensor, the further factor of its update (TensorUpdate::scale).
   std::vector<double> residuals = {};
-  double share_factor = 1;  // the part of `lr_scale` that is due to the peer's share (moment_weight.h)
+  double usual_second_moment = 0;  // what `second_moment` would be if the gradient were no spike
+  double share_factor = 1;         // the part of `lr_scale` that is due to the peer's share (moment_weight.h)
 };
 
 // One tensor in one update.

@@ -255,7 +255,7 @@ void add_run(RunConfig& run, Options& options) {
       "([details](../guides/large-models.md#memory))");
   options.add(kJob, "check_memory", flag(run.check_memory),
               "fail at start-up if the exchange [would not fit](../guides/large-models.md#memory) into "
-              "host memory");
+              "the memory of the host or the GPU");
   options.add(kCheckpoint, "priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](../concepts/algorithms.md#overlap-with-the-backward-pass) as soon as they are exchanged",

@@ -565,6 +565,10 @@ Result<> ExchangeSession::allocate() {
   });
 }
 
+Result<> ExchangeSession::out_of_memory(const std::string& cause) const {
+  return MemoryCheck(options_, *env_, data_->topology(), layout_, peers_->roster()).out_of_memory(cause);
+}
+
 // Whether rounds run on the GPU during later steps. A StreamGuard would queue the rest of such a round
 // behind the caller's kernels, so a step creates one only when it is ready to start the next round.
 bool ExchangeSession::overlaps_on_device() const {

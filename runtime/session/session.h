@@ -297,6 +297,9 @@ class ExchangeSession {
   // The measured uplinks in bytes per second, by rank. An entry is 0 or missing if it is unknown.
   const std::vector<double>& uplinks() const { return options_.exchange.network.uplinks; }
 
+  // Returns the error for a caller that has run out of memory, with the settings that would leave it more.
+  Result<> out_of_memory(const std::string& cause) const;
+
   // Ends this peer's part in the run. Call after finish(), or directly after a final AlgorithmState::save().
   // Blocks until all members are leaving.
   Result<> leave();

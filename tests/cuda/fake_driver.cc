@@ -472,8 +472,10 @@ Status cuDeviceGetName(char* name, int size, int) {
   std::snprintf(name, static_cast<std::size_t>(size), "Fake GPU");
   return kSuccess;
 }
+// With FAKE_CUDA_MIG, all devices are slices of one card.
 Status cuDeviceGetPCIBusId(char* id, int size, int device) {
-  std::snprintf(id, static_cast<std::size_t>(size), "0000:%02X:00.0", kFirstBus + physical_index(device));
+  const int card = std::getenv("FAKE_CUDA_MIG") ? 0 : physical_index(device);
+  std::snprintf(id, static_cast<std::size_t>(size), "0000:%02X:00.0", kFirstBus + card);
   return kSuccess;
 }
 // As in a real cluster, all hosts have the same PCI addresses, but different UUIDs.

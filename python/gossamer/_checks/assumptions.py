@@ -12,6 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from .._comm.communicator import Communicator
+from .._comm.forward_calls import entry_points
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .._state.local_hook import add_local_hook
@@ -149,6 +150,7 @@ class LocalModelCheck(StepCheck):
     def __init__(self, comm: Communicator) -> None:
         self._model = comm.flat.model
         self._peer = comm.peer
+        self._forward_calls = comm.forward_calls
         self._active = comm.is_main
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         comm.peer.cleanup.callback(self._stop)
@@ -205,13 +207,10 @@ class LocalModelCheck(StepCheck):
             trainable = any(parameter.requires_grad for parameter in module.parameters(recurse=False))
             if trainable and not isinstance(module, torch.jit.ScriptModule):
                 self._hooks.enter_context(add_local_hook(module.register_state_dict_pre_hook, self._saving))
-        roots = [self._model]
-        if isinstance(self._model, nn.ModuleList):
-            roots = list(self._model)
-        for module in roots:
-            if not isinstance(module, torch.jit.ScriptModule):
-                hook = add_local_hook(module.register_forward_pre_hook, self._forward, on_copy=self._copying)
-                self._hooks.enter_context(hook)
+        for module in entry_points(self._model):
+            hook = add_local_hook(module.register_state_dict_pre_hook, lambda *_: None, self._copying)
+            self._hooks.enter_context(hook)
+        self._hooks.enter_context(self._forward_calls.observed_by(self._forward))
 
     def _copying(self) -> None:
         if not self._script_mixes:
@@ -226,7 +225,7 @@ class LocalModelCheck(StepCheck):
         self._read("state_dict() returns")
 
     def _forward(self, module: nn.Module, _: object) -> None:
-        if not (torch.compiler.is_compiling() or module.training or torch.is_grad_enabled()):
+        if not (module.training or torch.is_grad_enabled()):
             self._read("the script is evaluating")
 
     def _read(self, action: str) -> None:

@@ -27,6 +27,7 @@ from .._runtime.errors import ConfigError, Error, SourceLostError
 from .._runtime.launch import reserve_port
 from .._runtime.peer import Guard, WorkerHandle, logger
 from .forms import receive
+from .forward_calls import ForwardCalls
 from .framing import Message, as_tensor
 from .header import BufferPacking, GradientHeader, HeaderBuffers
 from .hosts import HostGrouping
@@ -34,7 +35,7 @@ from .node import Node, has_process_group, use_world_as_run
 from .parameters import FlatParameters, trainable_parameters
 from .serialization import dumps, lend, loads
 from .sync_mode import SyncMode
-from .tensors import CHUNK_SIZE, as_bytes, from_bytes, is_sharded, local
+from .tensors import CHUNK_SIZE, as_bytes, from_bytes, is_capturing, is_sharded, local
 
 
 class IsolatedError(BaseException):
@@ -63,6 +64,7 @@ class Communicator:
         regular_size: The same without the spare ranks. These processes divide the data among them.
         node: The processes that form this peer, or None if it is a single process.
         flat: The trainable parameters as one vector.
+        forward_calls: Reports the calls of the model.
         header: The metadata in front of the gradients, if the algorithm averages them without compression.
         algorithm_mode: The mode of the steps after the exact start. See ``sync_mode``.
         mixes_models: Whether the algorithm exchanges models, and not gradients.
@@ -113,6 +115,7 @@ class Communicator:
         self.stages_on_host = self._runtime_device != flat.device
         self._host_gradient: Tensor | None = None
         self._peer_rank, self.aggregator = self.group.rank, self.group.aggregator
+        self.forward_calls = ForwardCalls(model, flat.device, self.peer.cleanup)
         self._bind_model()
 
     def _form_peer(
@@ -606,12 +609,10 @@ def _select_device(device: torch.device) -> int | None:
 
 
 def _current_stream(device: int) -> int:
-    with torch.cuda.device(device):
-        capturing = torch.cuda.is_current_stream_capturing()
-    if capturing:
+    if is_capturing(torch.device("cuda", device)):
         raise ConfigError(
-            "communication cannot be captured in a CUDA graph; capture forward and backward under "
-            "no_sync(), and call optimizer.step() outside the graph"
+            "communication cannot be captured in a CUDA graph; capture only the forward and backward pass, "
+            "and call clip_grad_norm_() and optimizer.step() outside the graph"
         )
     return torch.cuda.current_stream(device).cuda_stream
 

@@ -6,7 +6,7 @@ from collections.abc import Collection
 import torch
 from torch import Tensor, nn
 
-from .tensors import as_bytes, from_bytes, is_dense
+from .tensors import as_bytes, assign, from_bytes, is_dense
 
 
 class BufferPacking:
@@ -67,11 +67,7 @@ class BufferPacking:
             if buffer is None or weight == 0 or index in kept:
                 continue
             words = contents[index].float().div(weight).round_().to(_word_type(buffer))
-            value = from_bytes(words, buffer.dtype, buffer.shape)
-            if buffer.is_contiguous():
-                buffer.data.copy_(value)
-            else:  # expanded tensors cannot be written in place
-                buffer.data = value.to(buffer.device)
+            assign(buffer, from_bytes(words, buffer.dtype, buffer.shape))
 
 
 class HeaderBuffers:

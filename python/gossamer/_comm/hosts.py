@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from .._core import Group, HostProcess, Options, has_foreign_members, load_rdma_libraries
+from .._core import Group, HostProcess, Options, cuda_pci_address, has_foreign_members, load_rdma_libraries
 from .local_group import NodeCollectives
 from .node import COLLECTIVE_TIMEOUT, NodeAssignment, has_process_group, host_identity
 from .parameters import trainable_parameters
@@ -172,7 +172,7 @@ def _connect(
     tensors = messages = _connect_gloo(store, local_rank, len(ranks))
     gpu = None
     if device.type == "cuda":
-        gpu = str(torch.cuda.get_device_properties(device).uuid)
+        gpu = cuda_pci_address(device.index)
     gpus = NodeCollectives(messages, messages, ranks, owned=False).all_gather(gpu)
     obstacle = ""
     if any(gpus):
@@ -183,14 +183,17 @@ def _connect(
 
 
 def _find_nccl_obstacle(ranks: list[int], gpus: list[str | None]) -> str:
-    """Takes the UUID of each process's GPU. Returns why NCCL cannot connect them, or an empty string."""
+    """Returns why NCCL cannot connect the processes, or an empty string.
+
+    Like NCCL up to 2.29, it tells GPUs apart by their PCI addresses, which the MIG slices of a card share.
+    """
     remedy = "put the model on gossamer.local_device()"
     if None in gpus:
         return f"rank {ranks[gpus.index(None)]} trains on the CPU; {remedy}"
     for rank, gpu in zip(ranks, gpus, strict=True):
         first = ranks[gpus.index(gpu)]
         if first != rank:
-            return f"ranks {first} and {rank} share a GPU; start one process per GPU, and {remedy}"
+            return f"ranks {first} and {rank} share a GPU or its card; give each process one, and {remedy}"
     if not dist.is_nccl_available():
         return "this build of PyTorch has no NCCL; install one that has"
     return ""

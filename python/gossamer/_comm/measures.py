@@ -44,6 +44,8 @@ class GradientTable:
         flat = comm.flat
         self._comm = comm
         self.indices = sorted(gradients)
+        self._gradients = list(gradients.values())
+        self._is_in_place = comm.cuda_device is not None  # whether a kernel can change the gradients
         self.device = device = torch.device("cpu") if comm.stages_on_host else flat.device
 
         fields = array.array("q", [0] * _PART_FIELDS)  # starts with an empty part, because it must have one
@@ -63,6 +65,7 @@ class GradientTable:
                     values = _plain_array(gradient, flat.views[index])
                 fields.extend((values.data_ptr(), offset, values.numel(), FLOAT_TYPES[values.dtype]))
             self._alive.append(values)
+            self._is_in_place &= values is gradients[index]
 
         address, _ = fields.buffer_info()
         if comm.cuda_device is not None:
@@ -86,6 +89,16 @@ class GradientTable:
         comm.follow_current_stream()
         comm.rule.sketch_gradient(self._parts, size, seed, (sums.data_ptr(), sums.numel()))
         return sums if comm.cuda_device is None else sums.sum(0)
+
+    def scale(self, factor: Tensor) -> None:
+        """Multiplies the gradients by a float32 number on their device, without waiting for that."""
+        comm = self._comm
+        if self._is_in_place:
+            comm.follow_current_stream()
+            comm.rule.scale_gradient(factor.data_ptr(), self._parts, comm.flat.offsets[-1])
+        elif self._gradients and not (factor.is_cpu and factor.item() == 1):
+            with torch.no_grad():
+                torch._foreach_mul_(self._gradients, factor)
 
     def save_spike(self, decision: Tensor, saved: Tensor) -> None:
         """Copies the gradients into a bfloat16 vector if they are a spike. See kernels/clipping.h."""

@@ -9,13 +9,14 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from .._core import ParameterTensor
+from .._core import ParameterTensor, format_bytes
 from .._runtime.classes import is_instance
-from .._runtime.errors import ConfigError
+from .._runtime.errors import ConfigError, Error
 from .tensors import (
     CHUNK_SIZE,
     alias,
     clean_name,
+    copy_all,
     find_overlapping,
     flatten,
     has_strides_of,
@@ -23,8 +24,6 @@ from .tensors import (
     local,
     storage_users,
 )
-
-_ALIGNMENT = 4  # elements; vectorized GPU kernels need 16 bytes
 
 
 def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -61,9 +60,9 @@ def trainable_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
 class FlatParameters:
     """The trainable parameters as one vector.
 
-    The parameters of a float32 model are moved into one array, so exchanging them needs no copy. 16-bit
-    parameters and FSDP2 shards stay where they are, and the runtime converts them chunk by chunk. So do the
-    parameters on a GPU if the array, which has no padding, would misalign some of them.
+    On the CPU, the parameters of a float32 model are moved into one array, so exchanging them needs no copy.
+    16-bit parameters and FSDP2 shards stay where they are, and the runtime converts them chunk by chunk. So
+    do all parameters on a GPU, because a CUDA graph may hold their addresses, and nothing reveals that.
 
     Algorithms with state need the array in any case. ``read()`` and ``write()`` then copy the parameters that
     cannot move into it. For 16-bit parameters it keeps the rounding error, like master weights.
@@ -98,25 +97,23 @@ class FlatParameters:
         self.orders = [(meta.shape, meta.stride()) for meta in self._formats]
         self._capacity = padded_size(self.offsets[-1])
 
-        # These parameters cannot alias a float32 array, either at all or on this device.
+        # These parameters cannot alias a float32 array on any device.
         immovable = [i for i, meta in enumerate(self._formats) if self.sharded or meta.dtype != torch.float32]
-        misaligned = []
-        if self.device.type == "cuda":
-            misaligned = [i for i, offset in enumerate(self.offsets[:-1]) if offset % _ALIGNMENT]
-        self.segmented = allow_segments and bool(immovable or misaligned) and self._are_disjoint_arrays()
+        self._stays = self.device.type == "cuda"  # whether no parameter may ever get other memory
+        self.segmented = allow_segments and bool(immovable or self._stays) and self._are_disjoint_arrays()
         self._converts_in_place = self.segmented and bool(immovable)
         self._addresses: list[int] = []
-        self._bound_addresses: list[int] = []  # those of the parameters, if all alias their views
+        self._bound_addresses: list[int] = []  # those with which the parameters need no attention
         self._spares_aliases = False
         if self.segmented:
             self._copied: set[int] = set()  # the parameters that read() and write() copy
             self.views = [local(parameter) for parameter in self.parameters]
             self.segments = [self.new_header(), *map(flatten, self.views)]
         else:
-            self._copied = {*immovable, *misaligned}
+            self._copied = set(range(len(self.parameters)) if self._stays else immovable)
             if not self.sharded:
                 self._copied.update(self._find_aliased())
-            self.segments = [self.new_vector()]
+            self.segments = [self._new_model_vector()]
             self.views = self.split(self.segments[0])
         self._slots = list(self._find_slots())
 
@@ -134,6 +131,16 @@ class FlatParameters:
     def new_header(self) -> Tensor:
         """Allocates the first segment of a segmented vector."""
         return torch.zeros(self.offsets[0], dtype=torch.float32, device=self.device)
+
+    def _new_model_vector(self) -> Tensor:
+        try:
+            return self.new_vector()
+        except torch.OutOfMemoryError:
+            raise Error(
+                f"out of memory: GPU {self.device.index} has no room for a float32 copy of the model "
+                f"({format_bytes(4 * self._capacity)}); use the default, d-psgd or ad-psgd, which need none "
+                "unless parameters overlap, or a smaller model or more memory per peer"
+            ) from None
 
     def new_vector(self) -> Tensor:
         """Allocates a vector with this layout. Only the header is initialized."""
@@ -178,8 +185,7 @@ class FlatParameters:
     def bind(self) -> None:
         """Moves the parameters into the vector, discarding any stored rounding error."""
         self.validate()
-        for index in self._copied:
-            self.views[index].copy_(local(self.parameters[index]))
+        copy_all(*self._copied_tensors())
 
     def validate(self) -> None:
         """Checks that the model still has the joined parameters, and adopts any reassigned ``.data``."""
@@ -195,10 +201,11 @@ class FlatParameters:
                 )
         if not self.sharded and list(map(Tensor.data_ptr, self.parameters)) != self._bound_addresses:
             self._adopt_moved()
-            self._bound_addresses = list(map(Tensor.data_ptr, self.views))
+            bound = self.parameters if self._stays else self.views
+            self._bound_addresses = list(map(Tensor.data_ptr, bound))
 
     def _adopt_moved(self) -> None:
-        """Moves the parameters back into the vector after the script has given them other memory."""
+        """Handles the parameters to which the script has given other memory. On the CPU, they move back."""
         array = self.segments[0]
         start, element_size = array.data_ptr(), array.element_size()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
@@ -215,9 +222,23 @@ class FlatParameters:
                     f"{self.names[index]} changed to {parameter.dtype} {list(parameter.shape)} on "
                     f"{parameter.device}; convert, move or resize the model before joining"
                 )
-            if index in self._copied or (self._spares_aliases and storage_users(view) > 1):
+            if index in self._copied:
                 continue
-            parameter.data = view.copy_(parameter.data)
+            if self._stays:
+                self._follow(index)
+            elif not (self._spares_aliases and storage_users(view) > 1):
+                parameter.data = view.copy_(parameter.data)
+
+    def _follow(self, index: int) -> None:
+        """Makes a parameter's new memory its segment. If that cannot be one, the segment becomes a copy."""
+        others = [view for other, view in enumerate(self.views) if other != index]
+        values = local(self.parameters[index])
+        if has_strides_of(values, self._formats[index]) and not find_overlapping([values, *others]):
+            self.views[index] = values
+        else:
+            self.views[index] = torch.empty_like(self.views[index]).copy_(values)
+            self._copied.add(index)
+        self._follow_parameters()
 
     @contextlib.contextmanager
     def sparing_aliases(self) -> Iterator[None]:
@@ -234,11 +255,11 @@ class FlatParameters:
             self._follow_parameters()
         if not self._copied:
             return
-        tensors = self._local_tensors()
-        for index in self._copied:
-            view, value = self.views[index], tensors[index].data
-            if value.dtype == torch.float32 or not keep_rounding_error:
-                view.copy_(value)
+        sources, targets = [], []
+        for value, view in zip(*self._copied_tensors(), strict=True):
+            if value.dtype == view.dtype or not keep_rounding_error:
+                sources.append(value)
+                targets.append(view)
                 continue
             # The vector keeps what rounding to 16 bits has cut off. Chunks bound the temporary memory.
             rows = max(1, CHUNK_SIZE // max(1, view.shape[1:].numel()))
@@ -248,15 +269,19 @@ class FlatParameters:
                 rounded = old.to(new.dtype)
                 is_pruned = (new == 0) & (rounded != 0)  # a weight that the script has zeroed stays zero
                 old.sub_(rounded).add_(new).masked_fill_(is_pruned, 0)
+        copy_all(sources, targets)
 
     def write(self) -> None:
         """Updates the parameters that do not alias the vector."""
         self.reshard()
-        if not self._copied:
-            return
-        tensors = self._local_tensors()
-        for index in self._copied:
-            tensors[index].data.copy_(self.views[index])
+        if self._copied:
+            values, views = self._copied_tensors()
+            copy_all(views, values)
+
+    def _copied_tensors(self) -> tuple[list[Tensor], list[Tensor]]:
+        """Returns the parameters that do not alias the vector, and their parts of it."""
+        tensors, indices = self._local_tensors(), sorted(self._copied)
+        return [tensors[index].data for index in indices], [self.views[index] for index in indices]
 
     def reshard(self) -> None:
         """Drops the full parameters that FSDP2 caches after a forward pass, which would become stale."""

@@ -8,6 +8,7 @@ from torch import Tensor
 
 from .._runtime.errors import ConfigError
 from .communicator import Communicator
+from .gpu_memory import explaining_shortage
 from .header import BufferPacking, GradientHeader
 from .large_buffers import header_buffers
 from .ready_gradients import ReadyGradients
@@ -35,6 +36,8 @@ class Reducer:
     Algorithms that only mix models never allocate it. If the model is segmented, the vector consists
     of a header and the gradients themselves.
 
+    On a GPU, only a gradient that autograd has just created is replaced. A CUDA graph may hold the others.
+
     Args:
         comm: The peer's communicator.
         ready: The gradients of the running backward pass.
@@ -49,13 +52,15 @@ class Reducer:
         self._ready = ready
         self.header = comm.header
         self._segmented = comm.flat.segmented
+        self._may_move = comm.flat.device.type != "cuda"  # whether any gradient may get other memory
         self._buckets = comm.exchange.buckets
         # The shards of a node are reduced separately, so each needs a root that provides the buffers.
         self._is_root = comm.rank == 0 or (self._flat.sharded and comm.group.rank == 0)
         self._vector = torch.empty(0)  # only the header if the model is segmented
         self._views: list[Tensor] = []
         if comm.exchange.needs_gradients:
-            self._allocate()
+            with explaining_shortage(comm, "the vector of gradients"):
+                self._allocate()
         self._collecting = False  # the running backward pass has already written to the vector
         self._allocated_on: torch.cuda.Stream | None = None  # set if that pass has replaced the vector
         # Buckets are sent from the last to the first, which is roughly the order of the backward pass.
@@ -90,11 +95,14 @@ class Reducer:
                 "use activation checkpointing with use_reentrant=False, or overlap='none', which also lets a "
                 "script repeat a backward pass after an out-of-memory error"
             )
+        parameter = self._flat.parameters[index]
+        # Adding to an older gradient would have raised its version.
+        may_move = self._may_move or (parameter.grad is not None and parameter.grad._version == 0)
         if will_reduce and self._buckets:
-            self._collect(index)
+            self._collect(index, may_move)
             self._send_complete_buckets()
-        elif self._flat.parameters[index].dtype == torch.float32 and not self._segmented:
-            self._collect(index)  # frees autograd's tensor at once, which lowers the peak memory
+        elif may_move and parameter.dtype == torch.float32 and not self._segmented:
+            self._collect(index, may_move)  # frees autograd's tensor at once, which lowers the peak memory
 
     def _send_complete_buckets(self) -> None:
         while self._arrived_from > 0 and self._ready.has_arrived(self._arrived_from - 1):
@@ -176,18 +184,20 @@ class Reducer:
                 return True
         return False
 
-    def _segment_for(self, index: int) -> Tensor:
+    def _segment_for(self, index: int, is_shared: bool) -> Tensor:
         """Returns a parameter's gradient if it can be reduced in place, and otherwise a temporary tensor."""
         gradient, weights = self._flat.parameters[index].grad, self._flat.views[index]
-        if gradient is not None and not gradient.is_sparse and has_strides_of(local(gradient), weights):
+        if not (gradient is None or gradient.is_sparse or is_shared) and has_strides_of(
+            local(gradient), weights
+        ):
             return local(gradient)
         # That is never float16, which cannot represent _EXPLICIT_ZERO.
         return torch.empty_like(weights, dtype=reduced_dtype(self._flat.parameters[index]))
 
-    def _collect(self, index: int) -> None:
+    def _collect(self, index: int, may_move: bool, is_shared: bool = False) -> None:
         """Makes a parameter's part of the vector hold its gradient, in dense form."""
         if self._segmented:
-            self._views[index] = self._segment_for(index)
+            self._views[index] = self._segment_for(index, is_shared)
         elif not self._collecting and self._holds_discarded_gradient():
             self._allocate()
             self._allocated_on = current_stream(self._flat.device)
@@ -205,24 +215,25 @@ class Reducer:
             view.zero_().add_(rows.to(view.dtype))
         elif local(gradient).data_ptr() != view.data_ptr():
             view.copy_(local(gradient))
-            if gradient.dtype == view.dtype and not gradient.requires_grad:
+            if may_move and gradient.dtype == view.dtype and not gradient.requires_grad:
                 parameter.grad = shard_like(parameter, view.detach())
 
-    def _separate_gradients(self) -> None:
-        """Copies gradients that share memory, as autograd's for ``a.t() + b.t()`` do."""
-        dense = [(p, p.grad) for p in self._flat.parameters if p.grad is not None and not p.grad.is_sparse]
-        for index in find_overlapping([local(gradient) for _, gradient in dense]):
-            parameter, gradient = dense[index]
-            parameter.grad = gradient.clone()
+    def _find_shared_gradients(self) -> set[int]:
+        """Returns gradients that share memory with others, as autograd's for ``a.t() + b.t()`` do."""
+        gradients = (parameter.grad for parameter in self._flat.parameters)
+        dense = {
+            i: local(each) for i, each in enumerate(gradients) if each is not None and not each.is_sparse
+        }
+        indices = list(dense)
+        return {indices[position] for position in find_overlapping(list(dense.values()))}
 
     def _collect_all(self) -> Tensor:
         """Fills the vector and returns, per parameter, whether it has a (dense, sparse) gradient."""
-        if self._segmented:
-            self._separate_gradients()
+        shared = self._find_shared_gradients() if self._segmented else set()
         usage = []
         for index, parameter in enumerate(self._flat.parameters):
             if not self._was_sent(index):
-                self._collect(index)
+                self._collect(index, self._may_move, index in shared)
             gradient = parameter.grad
             if gradient is None:
                 usage.append((False, False))

@@ -19,7 +19,7 @@ from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 from .local_group import NodeCollectives
 from .parameters import trainable_parameters
-from .tensors import CHUNK_SIZE, clean_name, is_sharded, local
+from .tensors import CHUNK_SIZE, clean_name, copy_all, is_sharded, local
 
 
 class _Chunk(NamedTuple):
@@ -123,10 +123,10 @@ class ShardMap:
                     held.append(view(chunk.offset, chunk.size))
                     staged.append(part)
             if owner == self._group.rank:
-                _copy_all(held, staged)
+                copy_all(held, staged)
             self._group.broadcast(buffer, owner)
             if owner != self._group.rank:
-                _copy_all(staged, held)
+                copy_all(staged, held)
 
     def select_owned(self, tensors: dict[int, Tensor]) -> dict[int, Tensor]:
         """Takes local shards by parameter index, and drops those that another process accounts for."""
@@ -215,8 +215,3 @@ def _redistribute(parameter: Any, gradient: Any) -> Any:
     if gradient.placements == parameter.placements:
         return gradient
     return gradient.redistribute(placements=parameter.placements)
-
-
-def _copy_all(sources: list[Tensor], targets: list[Tensor]) -> None:
-    if targets:
-        torch._foreach_copy_(targets, sources)

@@ -103,6 +103,38 @@ def alias(tensor: Tensor) -> Tensor:
     return torch.from_dlpack(capsule).as_strided(tensor.shape, tensor.stride()).data
 
 
+def overwrite(target: Tensor, value: Tensor) -> bool:
+    """Copies ``value`` into the memory of ``target``. Returns False if that memory cannot hold it."""
+    if not is_dense(target) or target.shape != value.shape:
+        return False
+    if 0 in target.stride():  # an expanded tensor has only one element along such a dimension
+        first = tuple(slice(None if stride else 1) for stride in target.stride())
+        if not torch.equal(value[first].expand_as(value), value):
+            return False
+        target, value = target[first], value[first]
+    with torch.inference_mode(target.is_inference()):
+        target.copy_(value)
+    return True
+
+
+def assign(tensor: Tensor, value: Tensor) -> None:
+    """Overwrites a parameter or buffer, in place where possible, because a CUDA graph may hold its memory."""
+    if not overwrite(local(tensor), value):
+        tensor.data = value.to(tensor.device)
+
+
+def copy_all(sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
+    """Copies with few launches, but each pair of dtypes separately.
+
+    Up to PyTorch 2.10, the CUDA kernel takes the dtype of the first target for all (pytorch#173383).
+    """
+    batches: dict[tuple[torch.dtype, torch.dtype], list[tuple[Tensor, Tensor]]] = {}
+    for source, target in zip(sources, targets, strict=True):
+        batches.setdefault((source.dtype, target.dtype), []).append((target, source))
+    for batch in batches.values():
+        torch._foreach_copy_(*map(list, zip(*batch, strict=True)))
+
+
 def slice_segments(segments: Sequence[Tensor], start: int, end: int) -> list[Tensor]:
     """Returns views of a range of the vector that consists of the one-dimensional ``segments``."""
     result = []
@@ -176,6 +208,14 @@ def current_stream(device: torch.device) -> torch.cuda.Stream | None:
     if device.type != "cuda":
         return None
     return torch.cuda.current_stream(device)
+
+
+def is_capturing(device: torch.device) -> bool:
+    """Returns whether a CUDA graph is recording the work of the current stream, instead of running it."""
+    if device.type != "cuda":
+        return False
+    with torch.cuda.device(device):
+        return torch.cuda.is_current_stream_capturing()
 
 
 def wait_for_stream(stream: torch.cuda.Stream) -> None:

@@ -130,6 +130,8 @@ class BatchStatistics:
         trained = [index for index in indices if index in gradients or parameters[index].requires_grad]
         # Such a call must not take the place of the next step's, which the other peers are going to make.
         call = comm.rule.begin_clipping(trained, max_norm, comm.peer.evaluating or has_overflowed)
+        if call.may_settle_late:
+            self._spikes.reserve()
         if call.is_exact:
             norm = self._clip_as_ddp(indices, gradients, max_norm, norm_type)
             if call.needs_value:
@@ -141,7 +143,7 @@ class BatchStatistics:
         measurement = torch.cat([sketch, decision])
         is_deferred = in_step and self._spikes.can_defer(call, gradients)
         if call.watches_spikes and not is_deferred:
-            return self._clip_after_waiting(call, gradients, measurement)
+            return self._clip_after_waiting(call, table, gradients, measurement)
 
         measurement = self._copies.start(measurement)
         comm.rule.observe_statistic(call, measurement.numpy()[:-DECISION_SIZE])
@@ -150,9 +152,8 @@ class BatchStatistics:
         norm, factor = decision[0], decision[1]
         if max_norm == math.inf:
             return Clipping(norm)
+        table.scale(factor)
         with torch.no_grad():
-            if gradients and not (factor.is_cpu and factor.item() == 1):
-                torch._foreach_mul_(list(gradients.values()), factor)
             for index, (saved, weight) in additions.items():
                 gradients[index].add_(saved.to(comm.flat.device), alpha=weight)
         return Clipping(norm, gradients.keys(), factor, additions.keys())
@@ -188,7 +189,7 @@ class BatchStatistics:
         return sketch, decision
 
     def _clip_after_waiting(
-        self, call: ClippingCall, gradients: dict[int, Tensor], measurement: Tensor
+        self, call: ClippingCall, table: GradientTable, gradients: dict[int, Tensor], measurement: Tensor
     ) -> Clipping:
         """Waits for the device, so that a spike gets its final factor at once."""
         comm = self._comm
@@ -201,8 +202,7 @@ class BatchStatistics:
         norm = torch.full((), result.norm, dtype=torch.float32, device=comm.flat.device)
         if result.factor == 1 or not gradients:
             return Clipping(norm)
-        with torch.no_grad():
-            torch._foreach_mul_(list(gradients.values()), norm.new_full((), result.factor))
+        table.scale(norm.new_full((), result.factor))
         return Clipping(norm, gradients.keys(), result.factor)
 
     def _clip_as_ddp(

@@ -55,6 +55,7 @@ class Update:
         tables: How the parameters with sparse gradients were treated, for the checks.
         parameters: How the dense parameters that the peers use in different steps were treated.
         has_fragments: Whether the rule sees this update, and its step exchanges only a part of the model.
+        is_compiled: Whether the script runs it under ``torch.compile()``.
     """
 
     optimizer: Optimizer
@@ -68,6 +69,7 @@ class Update:
     tables: list[TableUse] = dataclasses.field(default_factory=list)
     parameters: list[ParameterUse] = dataclasses.field(default_factory=list)
     has_fragments: bool = False
+    is_compiled: bool = False
 
 
 class Estimator:

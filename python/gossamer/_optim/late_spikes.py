@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from .._comm.communicator import Communicator
+from .._comm.gpu_memory import explaining_shortage
 from .._comm.measures import GradientTable
 from .._core import Clipping, ClippingCall
 from .estimator import Estimator, HostCopies
@@ -79,6 +80,12 @@ class LateSpikes(Estimator):
         self._current: list[_Call] = []
         self._offered: set[str] = set()  # the names of the previous step's calls that this one has settled
         self._remainders: dict[int, _Remainder] = {}  # by the index of the parameter
+
+    def reserve(self) -> None:
+        """Allocates the copy of a spike on a GPU, whose memory must not run out only after the warm-up."""
+        if self._saved is None and self._comm.cuda_device is not None:
+            with explaining_shortage(self._comm, "the 2 bytes per parameter that clipping needs"):
+                self._buffer()
 
     def can_defer(self, call: ClippingCall, gradients: Mapping[int, Tensor]) -> bool:
         """Returns whether ``defer()`` accepts a call. There is room for only one copy of each gradient."""

@@ -18,6 +18,7 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import local
 from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
+from .compiled_updates import LateScale, can_scale_afterwards
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
 from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
@@ -56,6 +57,7 @@ class _RunningUpdate:
 
     overrides: list[_Override] = dataclasses.field(default_factory=list)
     measurements: list[_Measurement] = dataclasses.field(default_factory=list)
+    late_scales: list[LateScale] = dataclasses.field(default_factory=list)
 
 
 class LrScale(Estimator):
@@ -137,12 +139,11 @@ class LrScale(Estimator):
                 gradients = self._sample_gradients(update, traits, unit[0], list(keys))
                 running.measurements.append(_Measurement(scaled, states, gradients, traits.is_adam(unit[0])))
             for group in unit:
-                if scaled.beta2 is not None:
-                    beta2 = scaled.beta2
-                    if traits.compiled:
-                        beta2 = _coarse_beta2(beta2, traits.second_moment_of(group), update.peers)
-                    running.overrides.append(_replace_beta2(group, beta2, scaled.lr_scale))
-                running.overrides += _scale_group(group, traits, scaled.lr_scale)
+                if not (update.is_compiled and can_scale_afterwards(update, traits, group)):
+                    running.overrides += _exact_settings(group, traits, scaled, update.peers)
+                elif scaled.lr_scale != 1 or scaled.beta2 is not None:
+                    running.overrides += _constant_settings(group, traits, scaled, update.peers)
+                    running.late_scales.append(LateScale(update, traits, group, scaled))
                 update.scaled_groups.append((group, scaled.lr_scale))
 
     def _adaptive_traits(self, optimizer: Optimizer) -> Traits | None:
@@ -223,6 +224,8 @@ class LrScale(Estimator):
             if override not in modified or override.scale != 1:
                 override.undo()
         if not modified:
+            for late_scale in running.late_scales:
+                late_scale.apply()
             for measurement in running.measurements:
                 self._observe(update, measurement)
             return
@@ -292,6 +295,31 @@ class AdagradSums(Estimator):
     def cancel_update(self, update: Update) -> None:
         for total, offset in self._added.pop(update, []):
             total.sub_(offset)
+
+
+def _exact_settings(
+    group: dict[str, Any], traits: Traits, scaled: ScaledUpdate, peers: float
+) -> list[_Override]:
+    overrides = []
+    if scaled.beta2 is not None:
+        beta2 = scaled.beta2
+        if traits.compiled:
+            beta2 = _coarse_beta2(beta2, traits.second_moment_of(group), peers)
+        overrides.append(_replace_beta2(group, beta2, scaled.lr_scale))
+    return overrides + _scale_group(group, traits, scaled.lr_scale)
+
+
+def _constant_settings(
+    group: dict[str, Any], traits: Traits, scaled: ScaledUpdate, peers: float
+) -> list[_Override]:
+    """Sets what ``LateScale`` cannot apply, to values that are the same in every step."""
+    overrides = []
+    if scaled.usual_beta2 is not None:
+        overrides.append(_replace_beta2(group, scaled.usual_beta2, scaled.lr_scale))
+    if traits.epsilon and traits.epsilon in group:
+        epsilon = group[traits.epsilon] * math.sqrt(peers)
+        overrides.append(_Override(group, traits.epsilon, epsilon, scaled.lr_scale))
+    return overrides
 
 
 def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_Override]:

@@ -1,7 +1,6 @@
 """Refuses a resumed ``steps()`` loop whose data has started over."""
 
 import contextlib
-import functools
 from collections.abc import Iterator
 from typing import Any
 
@@ -12,7 +11,6 @@ from torch.utils._pytree import tree_leaves
 from .._comm.communicator import Communicator
 from .._data.own_pace import digest_batch
 from .._runtime.errors import ConfigError
-from .local_hook import add_local_hook
 from .pass_lengths import PassLengths
 
 _WATCHED_STEPS = 64  # enough to see that a small dataset returns to its first batch by itself
@@ -25,7 +23,7 @@ class FirstBatches:
 
     One would not do, because a script that fetches a batch ahead repeats only that one.
 
-    It cannot see the inputs of a model that is compiled after joining, or whose ``forward()`` is not called.
+    It sees only the calls that ``ForwardCalls`` reports.
 
     Attributes:
         is_done: Whether it needs no further iterations.
@@ -68,14 +66,12 @@ class FirstBatches:
             self._add_hooks()
             return
         self._step = None
-        if not self._has_seen_inputs:  # the hook may be in a graph, which would be compiled again without it
-            self.is_done = True
-        elif self._has_hooks:
-            self._remove_hooks()
+        self.is_done = not self._has_seen_inputs
+        self._remove_hooks()
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:
-        """Keeps the hooks out of a model that the block may export."""
+        """Ignores the calls inside the block, which are not for training."""
         had_hooks = self._has_hooks
         self._remove_hooks()
         yield
@@ -90,17 +86,13 @@ class FirstBatches:
         if self._has_hooks:
             return
         self._has_hooks = True
-        model = self._comm.flat.model
-        for module in model.children() if isinstance(model, nn.ModuleList | nn.ModuleDict) else [model]:
-            if not isinstance(module, torch.jit.ScriptModule):
-                register = functools.partial(module.register_forward_pre_hook, with_kwargs=True)
-                self._hooks.enter_context(add_local_hook(register, self._forward))
+        self._hooks.enter_context(self._comm.forward_calls.observed_by(self._forward))
 
-    def _forward(self, _: nn.Module, args: Any, kwargs: Any) -> None:
-        if torch.compiler.is_compiling() or self._step is None or not torch.is_grad_enabled():
+    def _forward(self, _: nn.Module, arguments: Any) -> None:
+        if self._step is None or not torch.is_grad_enabled():
             return
         step, self._step, self._has_seen_inputs = self._step, None, True
-        inputs = _dense_tensors((args, kwargs))
+        inputs = _dense_tensors(arguments)
         sample = _sample(inputs)
         resumed, self._started_over_at = self._started_over_at, None
         if resumed is not None and self._confirms_repetition(resumed, inputs, _digest(sample)):
@@ -154,8 +146,6 @@ def _dense_tensors(inputs: Any) -> list[Tensor]:
 
 def _sample(tensors: list[Tensor]) -> list[Tensor]:
     """Copies some values of each tensor, without waiting for its device."""
-    if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
-        return []
     # An odd stride rarely stays in one column, which might be padding.
     return [tensor.reshape(-1)[:: (tensor.numel() // _SAMPLED_ELEMENTS) | 1].clone() for tensor in tensors]
 

@@ -16,10 +16,9 @@ from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
 from .._comm.serialization import Decoder, MalformedError, encode, from_json, to_json
-from .._comm.tensors import as_bytes, local
+from .._comm.tensors import as_bytes, assign, local
 from .._runtime.errors import ConfigError
 from .local_hook import add_local_hook
-from .replica import assign
 from .state import TrainingState
 
 # A script with more loops keeps no files, so that they cannot fill the disk. Keeping only some would make the

@@ -10,11 +10,11 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._comm.forms import Forms
 from .._comm.serialization import MalformedError
-from .._comm.tensors import checksum, clean_name, local
+from .._comm.tensors import assign, checksum, clean_name, local
 from .._core import StateSource
 from .._runtime.errors import ConfigError, printable
 from . import extra_state
-from .replica import ModelReplica, assign
+from .replica import ModelReplica
 
 
 class ModelState:

@@ -2,11 +2,9 @@
 
 import contextlib
 import copy
-import functools
 import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor, nn
@@ -14,11 +12,11 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._comm.tensors import (
     alias,
+    assign,
     checksum,
     clean_name,
     has_strides_of,
     is_dense,
-    is_sharded,
     local,
     storage_users,
 )
@@ -27,7 +25,7 @@ from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 from .averaging import Bases, TensorCombiner, is_copied, is_mask, singular_vectors
 from .backup import Backup
-from .local_hook import add_local_hook
+from .swap import StateDictViews, Swap
 
 _PEFT_LAYER = "peft.tuners.tuners_utils.BaseTunerLayer"
 
@@ -48,8 +46,7 @@ class ModelReplica:
         self.frozen_checksums: dict[str, int] = {}
         self._combiner = TensorCombiner(comm)
         self._bases: weakref.WeakKeyDictionary[nn.Module, Bases] = weakref.WeakKeyDictionary()
-        # While the averaged model is active: each replaced tensor and its local value.
-        self._swapped: list[tuple[Tensor, Tensor]] | None = None
+        self._swapped: Swap | None = None  # holds the local values while the averaged model is active
         self._backup: Backup | None = None  # the local values of the trainable parameters
         self._modes: list[Mode] = []  # the optimizers' flags that belong to those values
 
@@ -174,20 +171,16 @@ class ModelReplica:
             swapped = self._averaged_untrained()
         with self._averaged_parameters(was_loaded) as trained:
             originals = [_fingerprint(value) for _, value in swapped]
-            self._swapped = self._swap(swapped)
-            try:
-                with (
-                    _extra_state_kept(self._model, was_loaded),
-                    _buffers_kept_in_place(self._model, {id(tensor) for tensor, _ in swapped}),
-                ):
-                    yield
-            finally:
-                swapped = self._swap(self._swapped)
-                self._swapped = None
+            with (
+                self._swapping(swapped) as swap,
+                _extra_state_kept(self._model, was_loaded),
+                _buffers_kept_in_place(self._model, {id(tensor) for tensor, _ in swapped}),
+            ):
+                yield
 
         # The local model is back. It adopts what the block has changed on purpose.
         modified = []
-        for (tensor, value), original in zip(swapped, originals, strict=True):
+        for (tensor, value), original in zip(swap.pairs, originals, strict=True):
             if _was_modified(value, original):
                 modified.append((tensor, value))
         # If only buffers changed, they are statistics of the averaged model and do not fit the local one.
@@ -228,8 +221,8 @@ class ModelReplica:
         with torch.inference_mode(False):
             backup = Backup(flat.views)
             self._backup = backup
-            swapped = self._swap(self._parameter_aliases())
-        state_dicts = _StateDictViews(flat.model)
+            aliases = self._swap(self._parameter_aliases())
+        state_dicts = StateDictViews(flat.model)
         self._modes = self.copies.modes()
         try:
             if self._comm.has_local_model:
@@ -248,7 +241,8 @@ class ModelReplica:
             swap_modes(self._modes)
             with torch.inference_mode(False), contextlib.closing(backup):
                 self._backup = None
-                values = {id(parameter): value for parameter, value in self._swap(swapped)}
+                self._toggle(aliases)
+                values = {id(parameter): value for parameter, value in aliases.pairs}
                 state_dicts.detach(values.values())
                 for index, parameter in enumerate(flat.parameters):
                     if index in modified:
@@ -296,30 +290,30 @@ class ModelReplica:
     @contextlib.contextmanager
     def substituted(self, values: list[tuple[Tensor, Tensor]], modes: list[Mode]) -> Iterator[None]:
         """Like ``averaged()``, but with given values and optimizer flags. It undoes all changes of them."""
-        with self.in_training_mode():
-            self._swapped, previous_modes = self._swap(values), swap_modes(modes)
-        try:
-            with _extra_state_kept(self._model, lambda: False):
-                yield
-        finally:
+        with contextlib.ExitStack() as leaving, contextlib.ExitStack() as block:
             with self.in_training_mode():
-                self._swap(self._swapped)
-                self._swapped = None
-                swap_modes(previous_modes)
+                block.enter_context(self._swapping(values))
+                block.callback(swap_modes, swap_modes(modes))
+            try:
+                with _extra_state_kept(self._model, lambda: False):
+                    yield
+            finally:
+                leaving.enter_context(self.in_training_mode())
 
     @contextlib.contextmanager
     def unaveraged(self) -> Iterator[None]:
         """Temporarily restores the local model if the averaged one is active."""
-        if self._swapped is None:
+        swap = self._swapped
+        if swap is None:
             yield
             return
-        averaged = self._swap(self._swapped)
+        self._toggle(swap)
         self._swap_backup()
         try:
             yield
         finally:
             self._swap_backup()
-            self._swapped = self._swap(averaged)
+            self._toggle(swap)
 
     def _swap_backup(self) -> None:
         if self._backup:
@@ -347,22 +341,28 @@ class ModelReplica:
     def _bases_of(self, module: nn.Module) -> Bases:
         return self._bases.setdefault(module, Bases())
 
-    def _swap(self, replacements: list[tuple[Tensor, Tensor]]) -> list[tuple[Tensor, Tensor]]:
-        """Gives each tensor its value, and returns the replacements that undo this."""
+    def _swap(self, replacements: list[tuple[Tensor, Tensor]]) -> Swap:
+        """Gives each tensor its value. Passing the result to ``_toggle()`` undoes this."""
+        swap = Swap(replacements)
+        self._toggle(swap)
+        return swap
+
+    def _toggle(self, swap: Swap) -> None:
         self._flat.reshard()
-        torch.clear_autocast_cache()  # it holds casts of the old values
-        previous = []
-        with torch.inference_mode(False):
-            for tensor, value in replacements:
-                old = local(tensor)
-                if is_sharded(tensor):  # FSDP2 keeps pointers to its shards, so exchange the contents
-                    saved = old.clone()
-                    old.copy_(value)
-                    old = value.copy_(saved)
-                else:
-                    tensor.data = value
-                previous.append((tensor, old))
-        return previous
+        swap.toggle()
+
+    @contextlib.contextmanager
+    def _swapping(self, replacements: list[tuple[Tensor, Tensor]]) -> Iterator[Swap]:
+        """Inside the block, the model counts as averaged. A state dict from there keeps its values."""
+        swap = self._swapped = self._swap(replacements)
+        state_dicts = StateDictViews(self._model) if swap.in_place() else None
+        try:
+            yield swap
+        finally:
+            if state_dicts:
+                state_dicts.detach(swap.in_place())
+            self._toggle(swap)
+            self._swapped = None
 
     def _combine_untrained(
         self, source: int | None, bases: Bases | None = None
@@ -380,16 +380,6 @@ class ModelReplica:
         if self._comm.mixes_models:
             tensors.update(self.copies.by_name())
         return tensors
-
-
-def assign(tensor: Tensor, value: Tensor) -> None:
-    """Overwrites a parameter or buffer, in place where possible."""
-    target = local(tensor)
-    if is_dense(target) and target.shape == value.shape and 0 not in target.stride():
-        with torch.inference_mode(tensor.is_inference()):
-            target.copy_(value)
-    else:
-        tensor.data = value.to(tensor.device)
 
 
 def _may_be_merged(module: nn.Module) -> bool:
@@ -438,37 +428,6 @@ def _extra_state_kept(model: nn.Module, was_loaded: Callable[[], bool]) -> Itera
         if not was_loaded():
             for module, state in saved:
                 module.set_extra_state(state)
-
-
-class _StateDictViews:
-    """Records the tensors that ``state_dict()`` returns, so that only those which are kept need a copy."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self._views: list[weakref.ref[Tensor]] = []
-        # TorchScript modules do not support the public form of this hook.
-        self._hooks = [
-            add_local_hook(module._register_state_dict_hook, self._record) for module in model.modules()
-        ]
-
-    def _record(self, module: nn.Module, state: dict[str, Any], prefix: str, _: object) -> None:
-        for name, parameter in module.named_parameters(recurse=False, remove_duplicate=False):
-            view = state.get(prefix + name, parameter)
-            if view is not parameter:
-                self._views.append(weakref.ref(view))
-
-    def detach(self, parameters: Iterable[Tensor]) -> None:
-        """Stops recording, and moves the live views of ``parameters`` to copies. Tied tensors stay tied."""
-        for hook in self._hooks:
-            hook.remove()
-        sources = {parameter.data_ptr(): parameter for parameter in parameters}
-        copy_of = functools.cache(lambda address: sources[address].clone())
-        for reference in self._views:
-            view = reference()
-            if view is not None and view.data_ptr() in sources:
-                # NumPy arrays of the view still point to the old memory, so keep that alive with the view.
-                weakref.finalize(view, id, view.untyped_storage())
-                with torch.inference_mode(view.is_inference()):
-                    view.data = copy_of(view.data_ptr()).as_strided(view.shape, view.stride())
 
 
 def _fingerprint(tensor: Tensor) -> tuple[object, ...]:

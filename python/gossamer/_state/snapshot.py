@@ -10,11 +10,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from .._comm.tensors import local
+from .._comm.tensors import assign, local
 from .._optim.hyperparameters import copy_values
 from .._runtime import rng
 from .optimizer_state import load_in_place
-from .replica import assign
 
 
 class Snapshot:

@@ -9,9 +9,8 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from .._comm.tensors import is_dense, local
+from .._comm.tensors import assign, is_dense, local
 from .._runtime.errors import ConfigError
-from .replica import assign
 
 
 class _Change(enum.IntEnum):

@@ -8,7 +8,9 @@ import torch
 from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
+from .._comm.forward_calls import entry_points
 from .._comm.header import BufferPacking
+from .._comm.tensors import is_capturing
 from .._runtime.errors import Error
 from .._state.local_hook import add_local_hook
 
@@ -105,10 +107,9 @@ class BufferSync:
 
     def before_forward(self, is_training: bool) -> None:
         """Call before a forward pass. Only one for training may be a collective, because all ranks run it."""
-        self._has_seen_forward = True
-        device = self._comm.flat.device
-        if device.type == "cuda" and torch.cuda.is_current_stream_capturing():
+        if is_capturing(self._comm.flat.device):
             return
+        self._has_seen_forward = True
         if is_training:
             self.synchronize()
         else:
@@ -173,26 +174,13 @@ class BufferSync:
     def _add_hooks(self) -> None:
         if self._pauses or not (self._needs_hooks and self._comm.peer.active):
             return
-        for module in _entry_points(self._model):
-            self._hooks.enter_context(add_local_hook(module.register_forward_pre_hook, self._forward_hook))
+        self._hooks.enter_context(self._comm.forward_calls.observed_by(self._forward_hook))
+        for module in entry_points(self._model):
             # Loaded values need no broadcast, and a single rank may load others to evaluate them.
             hook = add_local_hook(module.register_load_state_dict_pre_hook, lambda *_: self.apply_received())
             self._hooks.enter_context(hook)
 
     def _forward_hook(self, module: nn.Module, _: object) -> None:
-        if torch.compiler.is_compiling():
-            return
         if torch.is_grad_enabled():
             self._last_forward_in_eval = not module.training
         self.before_forward(torch.is_grad_enabled() and (module.training or self._trains_in_eval))
-
-
-def _entry_points(module: nn.Module) -> Iterator[nn.Module]:
-    """Yields the module, or the outermost ones with a ``forward()`` inside a container such as ModuleList."""
-    if isinstance(module, torch.jit.ScriptModule):  # TorchScript has no hooks
-        return
-    if type(module).forward is not nn.Module.forward or "forward" in vars(module):
-        yield module
-        return
-    for child in module.children():
-        yield from _entry_points(child)

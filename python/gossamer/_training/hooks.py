@@ -1,5 +1,6 @@
 """Autograd and optimizer hooks that drive communication from an unmodified training loop."""
 
+import collections
 import contextlib
 import dataclasses
 import enum
@@ -19,6 +20,7 @@ from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
+from .._comm.tensors import is_capturing
 from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_hooked_wrapper
@@ -37,6 +39,24 @@ from .torch_clipping import TorchClipping
 _Arguments = tuple[tuple[Any, ...], dict[str, Any]]
 
 
+class _ShardHooks(collections.OrderedDict[int, Any]):
+    """The post-accumulate hooks of a shard, which do not make FSDP2 wait for its copy to the host.
+
+    FSDP2 asks whether there are any twice: before it assigns the gradient, to choose a blocking copy, and
+    afterwards, to call them. Gossamer's hook reads the gradient only in the first steps.
+    """
+
+    def __init__(self, parameter: Tensor, step: TrainingStep) -> None:
+        super().__init__()
+        self._parameter, self._step = weakref.ref(parameter), weakref.ref(step)
+
+    def __bool__(self) -> bool:
+        parameter, step = self._parameter(), self._step()
+        if len(self) != 1 or parameter is None or step is None or step.reads_gradients_in_backward:
+            return len(self) > 0
+        return parameter.grad is not None
+
+
 class BackwardHooks:
     """Reports the beginning and end of each backward pass, and its gradients only if the step needs them.
 
@@ -51,6 +71,7 @@ class BackwardHooks:
         cleanup: contextlib.ExitStack,
     ) -> None:
         self._step = step
+        self._device = flat.device
         self._task: int | None = None  # the pass that has reported the latest gradient
         self._report_gradient: Callable[[int], None] | None = None
         self._indices: set[int] = set()  # of the parameters that have received a gradient in this pass
@@ -64,6 +85,8 @@ class BackwardHooks:
         self._deferred: list[RemovableHandle] = []  # hooks that defer the end to an outer pass
         cleanup.callback(self._remove_deferred)
         for index, parameter in enumerate(flat.parameters):
+            if flat.sharded and not parameter._post_accumulate_grad_hooks:
+                parameter._post_accumulate_grad_hooks = _ShardHooks(parameter, step)
             hook = functools.partial(self._accumulated, index)
             cleanup.enter_context(parameter.register_post_accumulate_grad_hook(hook))
 
@@ -126,6 +149,8 @@ class BackwardHooks:
     # Dynamo also traces the hooks of an ordinary backward pass that a compiled function starts.
     @torch.compiler.disable
     def _process(self, index: int) -> None:
+        if _current_graph_task_id() != self._task and is_capturing(self._device):
+            return  # the pass computes nothing yet
         if self._merging_blocks and index in self._indices:
             self._accumulates_twice = True
         self._indices.add(index)
@@ -198,6 +223,7 @@ class _Call:
 
     optimizer: Optimizer
     role: _Role
+    is_compiled: bool
     is_updating: bool = False  # between before_update() and after_update()
     update: Update | None = None
     stepped: list[Optimizer] = dataclasses.field(default_factory=list)  # inside it, with turns of their own
@@ -261,7 +287,7 @@ class StepHooks:
         return functools.partial(self.drop_calls, len(self._calls))
 
     def pre_step(
-        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
+        self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any], is_compiled: bool
     ) -> _Arguments | None:
         """Runs at the start of every optimizer's ``step()``, before the optimizer's own hooks."""
         if is_hooked_wrapper(optimizer):
@@ -271,7 +297,7 @@ class StepHooks:
                 self._personal_step(optimizer)
             return None
 
-        call = _Call(optimizer, self._role_of(optimizer))
+        call = _Call(optimizer, self._role_of(optimizer), is_compiled)
         if call.role is _Role.OUTERMOST:
             self._step.begin_optimizer(optimizer, has_closure=callable(_closure_of(args, kwargs)))
         elif call.role is _Role.INNER and not self._is_part(optimizer):
@@ -338,7 +364,8 @@ class StepHooks:
         return args, {**kwargs, "closure": closure_with_reduction}
 
     def _begin_update(self, call: _Call, has_closure: bool) -> None:
-        call.update = self._step.before_update(call.optimizer, call.role is _Role.OUTERMOST, has_closure)
+        is_outermost = call.role is _Role.OUTERMOST
+        call.update = self._step.before_update(call.optimizer, is_outermost, has_closure, call.is_compiled)
         call.is_updating = True
 
     def _cancel_update(self, call: _Call) -> None:
@@ -413,7 +440,12 @@ def _dispatch_steps(peer: WorkerHandle, hooks: StepHooks) -> Iterator[None]:
 
 
 def _install_global_hooks(redirects_clipping: bool) -> None:
-    _global_hooks.enter_context(register_optimizer_step_pre_hook(_for_current_peer(StepHooks.pre_step)))
+    pre_step = _for_current_peer(StepHooks.pre_step)
+
+    def pre_hook(optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return pre_step(optimizer, args, kwargs, torch.compiler.is_compiling())
+
+    _global_hooks.enter_context(register_optimizer_step_pre_hook(pre_hook))
     _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
     _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.before_step)))
     _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))

@@ -11,6 +11,7 @@ from torch.utils.hooks import RemovableHandle
 from .._comm.communicator import Communicator
 from .._comm.measures import are_finite
 from .._comm.sync_mode import SyncMode
+from .._comm.tensors import is_capturing
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .._runtime.peer import WorkerHandle
@@ -110,7 +111,7 @@ class OverflowTracker:
         @torch.compiler.disable
         def before_accumulation(_: Tensor) -> None:
             # Until zero_grad() clears the overflow, backward passes accumulate into the same step.
-            if are_finite([parameter.grad])[0]:
+            if not is_capturing(parameter.device) and are_finite([parameter.grad])[0]:
                 self.forget(optimizer)
 
         self._state.overflowed.add(optimizer)

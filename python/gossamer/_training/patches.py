@@ -38,7 +38,7 @@ def observe_scalers(
     """Reports the calls of every GradScaler.
 
     Args:
-        before_scaling: Called before an enabled scaler scales a loss.
+        before_scaling: Called before an enabled scaler scales a loss, and before it unscales.
         before_unscaling: Called before a scaler looks for overflows.
     """
 
@@ -46,7 +46,8 @@ def observe_scalers(
         if scaler.is_enabled():
             before_scaling()
 
-    def unscaling(_: GradScaler) -> None:
+    def unscaling(scaler: GradScaler) -> None:
+        scaling(scaler)  # a CUDA graph may have scaled the loss
         before_unscaling()
 
     with (

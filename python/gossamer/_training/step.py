@@ -12,6 +12,7 @@ from torch.optim import Optimizer
 from .._checks.all_checks import Checks
 from .._checks.privacy import reject_shared_norm, require_local_gradients
 from .._comm.communicator import Communicator
+from .._comm.gpu_memory import reserve_first_step
 from .._comm.measures import are_finite
 from .._comm.tensors import stored_values
 from .._core import Reporter
@@ -188,6 +189,11 @@ class TrainingStep:
             return self.on_gradient
         return self.sync.gradient_ready if takes_gradients else None
 
+    @property
+    def reads_gradients_in_backward(self) -> bool:
+        """Whether the calls for a sharded gradient may need its values before the pass has ended."""
+        return bool(self._checks.per_gradient) or not self._comm.peer.active
+
     def on_gradient(self, index: int) -> None:
         """Passes on a new gradient while some checks still look at single ones."""
         for check in self._checks.per_gradient:
@@ -206,6 +212,21 @@ class TrainingStep:
     def before_unscaling(self) -> None:
         """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
         self._end_short_window()
+        self.end_replays()
+
+    def end_replays(self) -> None:
+        """Does what the end of a backward pass would have done, if CUDA graphs have run the step's passes."""
+        flat = self._comm.flat
+        if self.state.has_backward or flat.device.type != "cuda" or not self.sync.requests.take_ended_block():
+            return
+        indices = range(len(flat.parameters))
+        if not self._have_gradients(indices):
+            return
+        self.sync.assign_gradients()
+        for optimizer in list(self.state.overflowed):  # that was in the previous step
+            self._overflows.forget(optimizer)
+        self.sync.ensure_reduced()
+        self._end_overflowed_turns(indices)
 
     def _end_short_window(self) -> None:
         """Does what the last backward pass of a full window would have done."""
@@ -308,6 +329,7 @@ class TrainingStep:
         self._checks.note_optimizer(optimizer)
         if self._optimizers.admit(optimizer):
             self._estimators.lr_scale.validate()
+            reserve_first_step(self._comm, self._optimizers.updaters_in(optimizer), after_backward=True)
 
     def reduce_for(self, optimizer: Optimizer) -> None:
         """The gradients for that call exist now: at once without a closure, and otherwise after it."""
@@ -324,13 +346,16 @@ class TrainingStep:
             self._end_step()
         self.sync.ensure_reduced(indices)
 
-    def before_update(self, optimizer: Optimizer, is_outermost: bool, has_closure: bool) -> Update | None:
+    def before_update(
+        self, optimizer: Optimizer, is_outermost: bool, has_closure: bool, is_compiled: bool
+    ) -> Update | None:
         """The optimizer's own code is about to run, after its hooks and its closure.
 
         Args:
             optimizer: The optimizer that the script has called, or one that is stepped inside that call.
             is_outermost: Whether it is the former.
             has_closure: Whether the optimizer may compute further gradients.
+            is_compiled: Whether it runs under ``torch.compile()``.
 
         Returns:
             The argument for ``after_update()``. It is None for a container, whose parts have their own.
@@ -358,7 +383,8 @@ class TrainingStep:
                 check.optimizer_starts(optimizer)
         if self._optimizers.parts(optimizer):
             return None
-        update = Update(optimizer, has_fragments=self.state.shows_updates and self._comm.rule.fragments > 1)
+        has_fragments = self.state.shows_updates and self._comm.rule.fragments > 1
+        update = Update(optimizer, has_fragments=has_fragments, is_compiled=is_compiled)
         try:
             self._estimators.before_update(update)
             # Rarely used rows and parameters may appear in any step, so all checks must see them.

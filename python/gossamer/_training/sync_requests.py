@@ -31,6 +31,7 @@ class SyncRequests:
         self.forward_called = False
         self.only_marked = False
         self.was_disabled = False
+        self._has_ended_block = False
         self._enabled = True
         self._is_marked = False
         self._has_wrapper = False  # the wrapper has ever run
@@ -47,7 +48,13 @@ class SyncRequests:
         self._count_forward()
         if self._enabled and not value:
             self.was_disabled = True
+        self._has_ended_block = value and (self._has_ended_block or not self._enabled)
         self._enabled = value
+
+    def take_ended_block(self) -> bool:
+        """Returns whether the script has left ``no_sync()`` since the last call, and in this step."""
+        has_ended, self._has_ended_block = self._has_ended_block, False
+        return has_ended
 
     @contextlib.contextmanager
     def marked(self) -> Iterator[None]:
@@ -81,7 +88,7 @@ class SyncRequests:
 
     def end_step(self, had_backward: bool) -> None:
         self._count_forward()
-        self.was_disabled = False
+        self.was_disabled = self._has_ended_block = False
         if not had_backward:  # its forward passes were for torch.autograd.grad()
             self._requested = False
         if not self._requested:  # otherwise, the next step's forward pass has already run

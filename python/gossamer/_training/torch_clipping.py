@@ -16,13 +16,14 @@ class TorchClipping:
     """Replaces the functions of ``torch.nn.utils`` that have the names of its methods.
 
     Attributes:
-        is_enabled: False if the algorithm runs as published, or this peer has the whole gradient anyway.
+        is_enabled: Whether any call needs ``replacement()``.
     """
 
     def __init__(self, comm: Communicator, step: TrainingStep) -> None:
         self._comm = comm
         self._step = step
-        self.is_enabled = comm.run.tuned and comm.group.size > 1
+        self._estimates = comm.run.tuned and comm.group.size > 1
+        self.is_enabled = self._estimates or comm.flat.device.type == "cuda"
         self._clipped_in = 0, 0  # ``step.taken`` and ``step.optimizer_calls`` at the last call
         self._discards_before: dict[int, int] = {}  # ``step.discards`` at its first call, by a parameter's id
 
@@ -32,6 +33,9 @@ class TorchClipping:
             return None
         # DDP has only the local gradient under no_sync() too, and Opacus must not reveal its norm.
         if not self._step.sync.requests.enabled or is_private(self._comm):
+            return None
+        if not self._estimates:  # the algorithm runs as published, or this peer has the whole gradient anyway
+            self._step.end_replays()
             return None
         method: Callable[..., Any] = getattr(self, name)
         return method

@@ -27,9 +27,11 @@ class MemoryCheck {
   // Errors: unsupported if memory is insufficient; any error of `reserve`.
   Result<> allocate(const std::function<Result<>()>& reserve) const;
 
+  // Returns an error that gives `cause`, the estimate, and the settings that need less.
+  Result<> out_of_memory(const std::string& cause) const;
+
  private:
   Result<> check(const MemoryLimit& limit) const;
-  Result<> out_of_memory(const std::string& cause) const;
 
   const SessionOptions& options_;
   const SessionEnv& env_;

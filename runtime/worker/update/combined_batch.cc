@@ -122,13 +122,17 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
   call.is_exact = is_exact();
   call.observation = {
       .name = name, .subset = subset, .is_averaged = call.is_exact, .is_replicated = !evaluating};
+  const ExchangeSession& session = worker_.session();
+  const RunConfig& config = worker_.environment().config;
+  call.may_settle_late = !only_measures && !evaluating && config.tuned &&
+                         config.overlap == Overlap::delayed && samples_are_aligned(session) &&
+                         !session.exchanges_gradients();
   if (call.is_exact) {
     // The last norm of the exact start is the first estimate under gossip.
     call.needs_value = keeps_norms() && in_exact_start();
     return call;
   }
 
-  const ExchangeSession& session = worker_.session();
   if (options_.clips_sent_gradients_locally && session.exchanges_gradients()) {
     call.estimate.pieces.front().weight = static_cast<double>(session.group().size());
     return call;
@@ -143,9 +147,6 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
   call.watches_spikes = !only_measures && !evaluating;
   if (!call.watches_spikes) return call;
   call.spike_limit = statistics_.batch().spike_limit(name, max_norm, subset) * spike_allowance();
-  const RunConfig& config = worker_.environment().config;
-  call.may_settle_late = config.tuned && config.overlap == Overlap::delayed && samples_are_aligned(session) &&
-                         !session.exchanges_gradients();
   return call;
 }
 

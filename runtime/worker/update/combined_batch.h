@@ -52,6 +52,7 @@ struct ClippingCall : StatisticCall {
   bool watches_spikes = false;
   double spike_limit = std::numeric_limits<double>::infinity();  // a larger squared norm is a spike
   // Nothing else in a step of this run waits for a GPU, and the peers can match calls that they settle late.
+  // In the exact start, it tells whether that will hold afterwards.
   bool may_settle_late = false;
 
   // A spike is clipped to `spike_norm`, or to max_norm if that is less. The processes of a sharded node must

@@ -93,6 +93,7 @@ def stalled() -> Iterator[None]:
 
 def install() -> None:
     """Replaces PyTorch's CUDA kernels, and turns off the libraries that the driver cannot run."""
+    import fake_graphs
     import torch
 
     aten = ctypes.CDLL("libfake_aten.so")
@@ -103,6 +104,8 @@ def install() -> None:
     library.impl("_thnn_fused_gru_cell", _gru_cell, "AutogradCUDA")
     _trust_queries(torch.cuda.Event)
     _trust_queries(torch.cuda.Stream)
+    torch.cuda._sleep = lambda cycles: occupy(cycles / 2e9)
+    fake_graphs.install()
     torch.backends.cudnn.enabled = False
     for kind in "flash", "mem_efficient", "cudnn":
         getattr(torch.backends.cuda, f"enable_{kind}_sdp")(False)

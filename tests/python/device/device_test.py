@@ -245,6 +245,38 @@ def test_fake_driver_finds_a_sum_that_ignores_a_stream():
         launch(run, 2)
 
 
+def test_hooks_leave_the_copies_of_offloaded_gradients_asynchronous(monkeypatch):
+    needs_gpus(4)
+
+    def run():
+        dist.init_process_group("nccl")
+        group, model = gossamer.node_group(2), mlp()
+        fully_shard(model, mesh=dist.DeviceMesh.from_group(group, "cuda"), offload_policy=CPUOffloadPolicy())
+        optimizer, move, blocking = adamw(model, foreach=False), torch.Tensor.to, []
+
+        def record(tensor, *args, **kwargs):
+            if tensor.is_cuda and args == (torch.device("cpu"),):
+                blocking.append(not kwargs["non_blocking"])
+            return move(tensor, *args, **kwargs)
+
+        def step(number):
+            blocking.clear()
+            optimizer.zero_grad()
+            x, y = batch(rank(), number)
+            with monkeypatch.context() as patch:
+                patch.setattr(torch.Tensor, "to", record)
+                nn.functional.cross_entropy(model(x), y).backward()
+            optimizer.step()
+            return list(blocking)
+
+        with gossamer.join(model, optimizer, exact_steps=2, node_group=group, out=None) as gossip:
+            assert [step(number) for number in range(8)][-1] == [False] * 4 and gossip.step == 8
+            model[0].weight.register_post_accumulate_grad_hook(lambda _: None)
+            assert step(8) == [True, False, False, False]  # the script's hook may read its gradient
+
+    launch(run, 4)
+
+
 @pytest.mark.long
 def test_offloaded_shards_need_only_nccl(tmp_path):
     needs_gpus(4)

@@ -46,6 +46,15 @@ def test_nodes(gpus, counts, capfd):
     assert ("ranks 2 and 3 share a GPU" in log) == (FALLBACK in log)
 
 
+def test_mig_slices_of_one_card_use_gloo(capfd, monkeypatch):
+    monkeypatch.setenv("FAKE_CUDA_MIG", "1")
+    on_hosts("aabb", join_on, range(4))
+    log = "".join(capfd.readouterr())
+    assert log.count(FALLBACK) == 2 and "ranks 0 and 1 share a GPU or its card" in log and NCCL not in log, (
+        log
+    )
+
+
 def test_gloo_group_of_the_script_causes_a_warning(capfd):
     def run():
         dist.init_process_group("gloo")

@@ -55,6 +55,13 @@ add_project_arguments(cpp.get_supported_arguments('-Wno-subobject-linkage'), lan
 # Before glibc 2.34, dlopen(), shm_open() and the threads are not part of libc.
 add_project_link_arguments('-ldl', '-lrt', '-pthread', language: 'cpp')
 
+# A job may not load the cluster's module from which the compiler came. Conda's LDFLAGS have their own path.
+libstdcxx = run_command(cpp.cmd_array(), '-print-file-name=libstdc++.so.6', check: true).stdout().strip()
+has_own_libstdcxx = fs.is_absolute(libstdcxx) and not libstdcxx.startswith('/usr/lib')
+if has_own_libstdcxx and not ' '.join(get_option('cpp_link_args')).contains('-rpath')
+  add_project_link_arguments('-Wl,-rpath,' + fs.parent(libstdcxx), language: 'cpp')
+endif
+
 threads_dep = dependency('threads')
 
 # All missing dependencies are reported at once, with their packages in Debian and Ubuntu.
@@ -157,6 +164,7 @@ subdir('trainer')
 subdir('simulator')
 subdir('cli')
 subdir('benchmarks')
+subdir('tests/gpu')
 if build_binding
   subdir('python')
 endif

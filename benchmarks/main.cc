@@ -89,7 +89,7 @@ Result<> measure(const Flags& flags, const ShowRow& show) {
     if (flags.threads > 1)
       return fail(Errc::invalid_argument, "--threads applies only to the CPU; remove it");
     GOSSAMER_TRY_ASSIGN(const auto stream, make_cuda_stream(0));
-    return measure_device(*stream, {{flags.elements}, flags.repetitions, flags.only}, show);
+    return measure_device(*stream, {flags.elements, flags.repetitions, flags.only}, show);
   }
   std::string names = "cuda";
   for (const Kernels* kernels : all_kernels()) {

@@ -121,14 +121,3 @@ def test_default_and_ddp(tmp_path):
 def test_doctor_and_resume(tmp_path):
     report = run_on_gpus(tmp_path, f"{TINY} --steps 20", "--checks", "host", "fabric", "resume")
     assert re.match(r"host: passed\nfabric: passed\nresume: passed; continued from step 1\d to 20,", report)
-
-
-@pytest.mark.long
-@pytest.mark.gpu
-@pytest.mark.timeout(3600)
-def test_builds_and_compares_the_kernels(tmp_path):
-    flags = "--kernels=--elements 4096", "--checks", "kernels"
-    report = run_on_gpus(tmp_path, *flags, TEST_TIMEOUT_SCALE="10")  # kernels are interpreted
-    assert report.startswith("kernels: passed\n"), report
-    assert re.search(r"^tests: [1-9]\d* passed, 0 failed", report, re.M), report
-    assert re.search(r"^\| bf16 step: finish round \| 4096 \| \d", report, re.M), report

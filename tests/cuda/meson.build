@@ -7,9 +7,10 @@ if host_machine.cpu_family() == 'x86_64' and cpp.get_define('__AVX2__', args: '-
 endif
 ptx_lib = static_library('ptx', 'ptx_instructions.cc', 'ptx_kernel.cc', include_directories: root_inc,
   override_options: 'optimization=3', cpp_args: ptx_args)
-fake_driver_lib = static_library('fake_driver', 'fake_driver.cc', override_options: optimized,
-  dependencies: kernels_dep)
-fake_driver_args = {'link_whole': fake_driver_lib, 'link_with': ptx_lib, 'dependencies': kernels_dep,
+fake_driver_lib = static_library('fake_driver', 'fake_driver.cc', '../../base/check.cc',
+  override_options: optimized, dependencies: kernels_dep.partial_dependency(includes: true))
+# It links none of Gossamer's libraries. If it is preloaded, these would replace those that a wheel bundles.
+fake_driver_args = {'link_whole': fake_driver_lib, 'link_with': ptx_lib, 'dependencies': threads_dep,
   'link_args': '-Wl,-Bsymbolic'}
 fake_cuda_driver = shared_library('fake_cuda_driver', kwargs: fake_driver_args)
 libcuda = shared_library('cuda', soversion: '1', kwargs: fake_driver_args)

@@ -1,7 +1,7 @@
 // Conformance tests for DeviceStream: payloads, results and error messages must match the host exactly. They
 // cover all codecs and size classes, unaligned vectors, edge-case values and corrupt payloads.
 //
-// The cases do not depend on GoogleTest, so tests/gpu/run can build them with just a compiler.
+// The cases do not depend on GoogleTest, so tests/gpu/run can take them to any machine.
 #pragma once
 
 #include <functional>

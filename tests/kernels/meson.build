@@ -11,9 +11,6 @@ if host_machine.cpu_family() == 'x86_64'
   gtests += {'program': selection_test, 'tests': {'kernel-selection': ['*']}}
 endif
 
-device_cases_lib = static_library('device_cases', 'device_cases.cc', 'device_vector_cases.cc',
-  override_options: optimized, dependencies: kernels_dep)
-
 # The compiled GPU kernels, in the interpreter and on a GPU if there is one.
 device_test = executable('device_test', 'device_test.cc', link_with: device_cases_lib,
   override_options: optimized, dependencies: [fake_cuda_dep, gtest_dep])

@@ -188,3 +188,10 @@ def test_binaries_are_hardened(build_dir, pattern):
     assert "GNU_RELRO" in elf and "BIND_NOW" in elf
     assert re.search(r"GNU_STACK.* RW +0", elf), "the stack is executable"
     assert "__stack_chk_fail" in elf and re.search(r"__\w+_chk@", elf)
+
+
+def test_installed_command_finds_the_library_of_its_compiler(prefix):
+    """A compiler from a cluster's module has a newer libstdc++ than the system."""
+    expected = subprocess.check_output(["c++", "-print-file-name=libstdc++.so.6"], text=True).strip()
+    listing = subprocess.check_output(["ldd", prefix / "bin/gossamer"], text=True, env={"PATH": os.defpath})
+    assert os.path.samefile(re.search(r"libstdc\+\+\.so\.6 => (\S+)", listing)[1], expected)

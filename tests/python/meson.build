@@ -23,7 +23,7 @@ foreach directory, options : python_directories
   pytest_suites += {'python-' + directory: entry + options}
 endforeach
 if has_fake_gpus
-  on_fake_gpus = {'wrapper': with_fake_gpus, 'needs': [fake_cudart, fake_aten, libcuda, libnvml]}
+  on_fake_gpus = {'wrapper': with_fake_gpus, 'needs': [fake_cudart, fake_aten, libcuda, libnvml, gpu_check]}
   pytest_suites += {
     'python-device': on_fake_gpus + {'args': ['python/device']},
     'python-device-long': on_fake_gpus + {'args': ['python', '-m', 'gpu or any_device'], 'suite': 'long'},

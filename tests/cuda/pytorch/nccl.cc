@@ -177,7 +177,8 @@ int ncclCommInitRank(Communicator** made, int size, UniqueId id, int rank) {
   cudaGetDevice(&device);
   cudaDeviceGetPCIBusId(bus, sizeof bus, device);
   ::gethostname(host, sizeof host - 1);
-  const std::size_t gpu = std::hash<std::string>()(std::string(host) + bus);
+  const char* const host_id = std::getenv("NCCL_HOSTID");
+  const std::size_t gpu = std::hash<std::string>()(std::string(host_id ? host_id : host) + bus);
   const std::vector<std::size_t> gpus = (*made)->gather(&gpu, 1);
   return std::set(gpus.begin(), gpus.end()).size() == gpus.size() ? kSuccess : fail("Duplicate GPU detected");
 }

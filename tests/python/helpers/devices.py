@@ -1,7 +1,7 @@
 """The device on which the tests train.
 
 With TEST_DEVICE=cuda, only the tests that are marked `any_device` or `gpu` run, each peer on its own GPU if
-there are enough. tests/cuda/pytorch/run sets it for the fake GPUs, and tests/gpu/run for real ones.
+there are enough. tests/cuda/pytorch/run sets it for the fake GPUs.
 """
 
 import functools

@@ -1,4 +1,4 @@
-// Tests that need a real GPU: exchange timing and NCCL. tests/gpu/run runs them with device_test.cc.
+// Tests that need a real GPU: exchange timing and NCCL. They are skipped without one.
 #include <fmt/format.h>
 #include <gtest/gtest.h>
 #include <sys/wait.h>

@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
-from .._comm.forward_calls import entry_points
+from .._comm.forward_calls import ForwardCalls, entry_points
 from .._comm.header import BufferPacking
 from .._comm.tensors import is_capturing
 from .._runtime.errors import Error
@@ -91,6 +91,9 @@ class BufferSync:
         self._trains_in_eval = False  # whether that was so at the last reduction, as with a frozen BatchNorm
         self._needs_hooks = enabled and comm.world_size > 1 and any(True for _ in model.buffers())
         self._pauses = 0  # the depth of paused()
+        self._forward_calls = comm.forward_calls
+        if model is not comm.flat.model:  # the broadcast of a node's DDP would count as a change
+            self._forward_calls = ForwardCalls(model, comm.flat.device, comm.peer.cleanup)
         self._hooks = comm.peer.cleanup.enter_context(contextlib.ExitStack())
         self._add_hooks()
 
@@ -174,7 +177,7 @@ class BufferSync:
     def _add_hooks(self) -> None:
         if self._pauses or not (self._needs_hooks and self._comm.peer.active):
             return
-        self._hooks.enter_context(self._comm.forward_calls.observed_by(self._forward_hook))
+        self._hooks.enter_context(self._forward_calls.observed_by(self._forward_hook))
         for module in entry_points(self._model):
             # Loaded values need no broadcast, and a single rank may load others to evaluate them.
             hook = add_local_hook(module.register_load_state_dict_pre_hook, lambda *_: self.apply_received())

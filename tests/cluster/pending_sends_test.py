@@ -11,8 +11,8 @@ SCRIPT = """
 import pathlib, sys, time, torch, gossamer
 model = torch.nn.Linear(2000, 2000)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-topology = {"family": "ring", "directed": True}
-with gossamer.join(model, optimizer, "sgp", topology, transport=sys.argv[1], buffer_mib=256, out=None) as gossip:
+ring = {"family": "ring", "directed": True}
+with gossamer.join(model, optimizer, "sgp", ring, transport=sys.argv[1], buffer_mib=256, out=None) as gossip:
     for step in range(6):
         model(torch.ones(1, 2000)).sum().backward()
         time.sleep(0.3 * (gossip.rank == 1))  # by then, its sender has received all that it needs

@@ -40,7 +40,7 @@ def build_and_pack(archive: Path) -> None:
 
 
 def pack(archive: Path, site: Path, program: Path) -> None:
-    """Writes a .tar or .tar.xz file with the check, the Python packages in ``site``, and the kernels' ``program``."""
+    """Writes a .tar or .tar.xz file with the check, the packages in ``site`` and the kernels' ``program``."""
     with tempfile.TemporaryDirectory() as directory:
         top = Path(directory, NAME)
         shutil.copytree(HERE, top / "tests/gpu", ignore=shutil.ignore_patterns(*UNUSED, "*.cc", "cluster"))

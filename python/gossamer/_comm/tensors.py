@@ -132,7 +132,7 @@ def copy_all(sources: Sequence[Tensor], targets: Sequence[Tensor]) -> None:
     for source, target in zip(sources, targets, strict=True):
         batches.setdefault((source.dtype, target.dtype), []).append((target, source))
     for batch in batches.values():
-        torch._foreach_copy_(*map(list, zip(*batch, strict=True)))
+        torch._foreach_copy_([target for target, _ in batch], [source for _, source in batch])
 
 
 def slice_segments(segments: Sequence[Tensor], start: int, end: int) -> list[Tensor]:

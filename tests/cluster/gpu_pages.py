@@ -26,6 +26,7 @@ RUN = {
     "large.py": ("docs/guides/large-models.md", "# large.py"),
     "Trainer with FSDP2": ("docs/guides/large-models.md", "fsdp=True"),
     "nodes.py": ("docs/reference/clusters.md", "# nodes.py"),
+    "graphs.py": ("docs/reference/clusters.md", "# graphs.py"),
     "cluster check": ("docs/guides/infiniband.md", "tests/gpu/cluster"),
 }
 # What they do not run: the page, a part of the text, and the reason.
@@ -36,6 +37,7 @@ NOT_RUN = [
         "python large.py 8",
         "nodes of one host would share its GPUs; the elastic job runs such nodes on two hosts",
     ),
+    ("docs/guides/infiniband.md", "tests/gpu/run", "tests/python/device/gpu_check_test.py runs it"),
     ("docs/guides/large-models.md", "llama3_8b", "the model is too large; tests/titan runs a small one"),
     ("docs/guides/sites.md", "--nproc-per-node", "needs the sites of tests/network, which runs it on CPUs"),
     ("docs/reference/clusters.md", "apptainer exec --nv", "needs a container runtime"),

@@ -249,6 +249,12 @@ def test_large_model_script():
     assert NCCL in log and "process 3 of 4, node 1 of 2" in log, log
 
 
+def test_cuda_graph():
+    save("graphs.py")
+    log = run_script("gossamer run --peers 2 -- python graphs.py")
+    assert len(re.findall(r"loss 0\.0\d\d$", log, re.M)) == 2, log
+
+
 @pytest.mark.long
 def test_ddp_within_nodes():
     save("nodes.py")

@@ -784,7 +784,8 @@ def test_launches_do_not_depend_on_number_of_tensors(size, settings, chunks):
         return (launch(launches, 2, *model, 5)[0] - launch(launches, 2, *model, 3)[0]) / 2
 
     wide, narrow = per_step(torch.float32, 148, "delayed"), per_step(torch.bfloat16, 148, "delayed")
-    assert wide <= 3 * chunks + 1 and narrow <= 1.5 * wide
+    snapshot = 1  # the parameters are not one array, so a kernel takes it in place of a copy
+    assert wide <= 3 * chunks + 1 + snapshot and narrow <= 1.5 * wide
     if chunks == 1:
         assert narrow == per_step(torch.bfloat16, 1, "delayed")
     else:

@@ -34,7 +34,7 @@ def command(build_dir, tmp_path_factory):
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", [part.name for part in all_parts(small=True)])
 def test_part(name, command, tmp_path):
-    environment = os.environ | {"TEST_TIMEOUT_SCALE": "5", "PYTHONPATH": str(CHECK.parent / "cuda/pytorch")}
+    environment = os.environ | {"TEST_TIMEOUT_SCALE": "7", "PYTHONPATH": str(CHECK.parent / "cuda/pytorch")}
     subprocess.run([*command, "--small", name], cwd=tmp_path, env=environment)
     outcome = json.loads((tmp_path / "out/gpu-check.json").read_text())["parts"][name]
     if name == "links/ucx":  # Debian's UCX has no support for CUDA

@@ -199,13 +199,13 @@ class FlatParameters:
                     f"{name} was frozen when the model joined, so it is not exchanged; freeze it only after "
                     "joining, or call finish() and join again"
                 )
-        if not self.sharded and list(map(Tensor.data_ptr, self.parameters)) != self._bound_addresses:
-            self._adopt_moved()
-            bound = self.parameters if self._stays else self.views
-            self._bound_addresses = list(map(Tensor.data_ptr, bound))
+        self.adopt_moved()
 
-    def _adopt_moved(self) -> None:
+    def adopt_moved(self) -> None:
         """Handles the parameters to which the script has given other memory. On the CPU, they move back."""
+        if self.sharded or list(map(Tensor.data_ptr, self.parameters)) == self._bound_addresses:
+            return
+        followed = []
         array = self.segments[0]
         start, element_size = array.data_ptr(), array.element_size()
         for index, (parameter, view) in enumerate(zip(self.parameters, self.views, strict=True)):
@@ -225,20 +225,29 @@ class FlatParameters:
             if index in self._copied:
                 continue
             if self._stays:
-                self._follow(index)
+                followed.append(index)
             elif not (self._spares_aliases and storage_users(view) > 1):
                 parameter.data = view.copy_(parameter.data)
+        if followed:
+            self._follow(followed)
+        self._bound_addresses = list(map(Tensor.data_ptr, self.parameters if self._stays else self.views))
 
-    def _follow(self, index: int) -> None:
-        """Makes a parameter's new memory its segment. If that cannot be one, the segment becomes a copy."""
-        others = [view for other, view in enumerate(self.views) if other != index]
-        values = local(self.parameters[index])
-        if has_strides_of(values, self._formats[index]) and not find_overlapping([values, *others]):
-            self.views[index] = values
-        else:
-            self.views[index] = torch.empty_like(self.views[index]).copy_(values)
-            self._copied.add(index)
+    def _follow(self, indices: list[int]) -> None:
+        """Makes the parameters' new memory their segments. Where it cannot be one, the segment is a copy."""
+        unfit = []
+        for index in indices:
+            self.views[index] = local(self.parameters[index])
+            if not has_strides_of(self.views[index], self._formats[index]):
+                unfit.append(index)
+        self._copy_instead(unfit)
+        self._copy_instead(find_overlapping(self.views))
         self._follow_parameters()
+
+    def _copy_instead(self, indices: list[int]) -> None:
+        for index in indices:
+            copy = torch.empty_like(self._formats[index], device=self.device)
+            self.views[index] = copy.copy_(self.views[index])
+        self._copied.update(indices)
 
     @contextlib.contextmanager
     def sparing_aliases(self) -> Iterator[None]:

@@ -52,7 +52,6 @@ class Reducer:
         self._ready = ready
         self.header = comm.header
         self._segmented = comm.flat.segmented
-        self._may_move = comm.flat.device.type != "cuda"  # whether any gradient may get other memory
         self._buckets = comm.exchange.buckets
         # The shards of a node are reduced separately, so each needs a root that provides the buffers.
         self._is_root = comm.rank == 0 or (self._flat.sharded and comm.group.rank == 0)
@@ -95,14 +94,17 @@ class Reducer:
                 "use activation checkpointing with use_reentrant=False, or overlap='none', which also lets a "
                 "script repeat a backward pass after an out-of-memory error"
             )
-        parameter = self._flat.parameters[index]
-        # Adding to an older gradient would have raised its version.
-        may_move = self._may_move or (parameter.grad is not None and parameter.grad._version == 0)
+        parameter, may_move = self._flat.parameters[index], self._may_move(index, has_arrived=True)
         if will_reduce and self._buckets:
             self._collect(index, may_move)
             self._send_complete_buckets()
         elif may_move and parameter.dtype == torch.float32 and not self._segmented:
             self._collect(index, may_move)  # frees autograd's tensor at once, which lowers the peak memory
+
+    def _may_move(self, index: int, has_arrived: bool) -> bool:
+        """Returns whether a gradient may get other memory. Adding to an older one raises its version."""
+        gradient = self._flat.parameters[index].grad
+        return gradient is None or not gradient.is_cuda or (has_arrived and gradient._version == 0)
 
     def _send_complete_buckets(self) -> None:
         while self._arrived_from > 0 and self._ready.has_arrived(self._arrived_from - 1):
@@ -233,7 +235,7 @@ class Reducer:
         usage = []
         for index, parameter in enumerate(self._flat.parameters):
             if not self._was_sent(index):
-                self._collect(index, self._may_move, index in shared)
+                self._collect(index, self._may_move(index, self._ready.has_arrived(index)), index in shared)
             gradient = parameter.grad
             if gradient is None:
                 usage.append((False, False))

@@ -3,6 +3,7 @@
 PyTorch compiles such a step again whenever a hyperparameter changes, and gives up after eight times.
 """
 
+import math
 from typing import Any
 
 import torch
@@ -24,7 +25,7 @@ def can_scale_afterwards(update: Update, traits: Traits, group: dict[str, Any]) 
 
 
 class LateScale:
-    """Copies the weights of a group that is about to be updated with the script's rate and the usual beta2.
+    """Copies the weights of a group before its update with the nominal multiplier and the usual beta2.
 
     Args:
         update: The update to which the group belongs.
@@ -35,6 +36,7 @@ class LateScale:
 
     def __init__(self, update: Update, traits: Traits, group: dict[str, Any], scaled: ScaledUpdate) -> None:
         self._states, self._scaled = update.optimizer.state, scaled
+        self._factor = scaled.lr_scale / math.sqrt(update.peers)
         self._parameters = [parameter for parameter in group["params"] if parameter.grad is not None]
         self._weights = [local(parameter) for parameter in self._parameters]
         kept = 1 - (traits.shrinkage_of(group) or 0)
@@ -49,7 +51,7 @@ class LateScale:
         for index, gradient in enumerate(self._spike):
             self._use_beta2_of_spike(index, gradient)
         if self._weights:
-            torch._foreach_lerp_(self._weights, self._decayed, 1 - self._scaled.lr_scale)
+            torch._foreach_lerp_(self._weights, self._decayed, 1 - self._factor)
 
     def _use_beta2_of_spike(self, index: int, gradient: Tensor) -> None:
         """Changes Adam's second moments and its update to those that it would have computed with that."""

@@ -312,14 +312,12 @@ def _exact_settings(
 def _constant_settings(
     group: dict[str, Any], traits: Traits, scaled: ScaledUpdate, peers: float
 ) -> list[_Override]:
-    """Sets what ``LateScale`` cannot apply, to values that are the same in every step."""
+    """Returns settings that are the same in every step. ``LateScale`` applies the difference."""
     overrides = []
     if scaled.usual_beta2 is not None:
         overrides.append(_replace_beta2(group, scaled.usual_beta2, scaled.lr_scale))
-    if traits.epsilon and traits.epsilon in group:
-        epsilon = group[traits.epsilon] * math.sqrt(peers)
-        overrides.append(_Override(group, traits.epsilon, epsilon, scaled.lr_scale))
-    return overrides
+    # The optimizer applies most of the multiplier, or small updates of 16-bit weights would vanish.
+    return overrides + _scale_group(group, traits, math.sqrt(peers))
 
 
 def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_Override]:

@@ -242,6 +242,8 @@ class ModelReplica:
             with torch.inference_mode(False), contextlib.closing(backup):
                 self._backup = None
                 self._toggle(aliases)
+                if flat.device.type == "cuda":  # the vector may have followed a parameter to other memory
+                    flat.adopt_moved()
                 values = {id(parameter): value for parameter, value in aliases.pairs}
                 state_dicts.detach(values.values())
                 for index, parameter in enumerate(flat.parameters):

@@ -84,8 +84,9 @@ class StateDictViews:
         """Stops recording, and moves the live views of ``tensors`` to copies. Tied tensors stay tied."""
         for hook in self._hooks:
             hook.remove()
-        sources = {tensor.data_ptr(): tensor for tensor in tensors if tensor.layout == torch.strided}
-        copy_of = functools.cache(lambda address: _copy_memory(sources[address]))
+        strided = [tensor for tensor in tensors if tensor.layout == torch.strided]
+        sources = {tensor.data_ptr(): tensor for tensor in sorted(strided, key=_extent)}  # the longest stays
+        copy_of = functools.cache(lambda at: sources[at].as_strided((_extent(sources[at]),), (1,)).clone())
         for reference in self._views:
             view = reference()
             if view is not None and view.data_ptr() in sources:
@@ -95,7 +96,7 @@ class StateDictViews:
                     view.data = copy_of(view.data_ptr()).as_strided(view.shape, view.stride())
 
 
-def _copy_memory(tensor: Tensor) -> Tensor:
-    """Copies all memory from the tensor's first element to its last, whatever its strides are."""
+def _extent(tensor: Tensor) -> int:
+    """Returns the elements of memory from the tensor's first to its last, whatever its strides are."""
     last = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
-    return tensor.as_strided((last + 1 if tensor.numel() else 0,), (1,)).clone()
+    return last + 1 if tensor.numel() else 0

@@ -20,7 +20,7 @@ from .._checks.all_checks import Checks
 from .._comm import messages
 from .._comm.all_reduce import all_reduce
 from .._comm.communicator import Communicator
-from .._comm.gpu_memory import reserve_first_step
+from .._comm.gpu_memory import reserve_gradients
 from .._comm.hosts import is_launched_as_node, shares_rank_with_siblings
 from .._comm.node import Node, ddp_wrappers
 from .._comm.parameters import reshard
@@ -299,7 +299,7 @@ class Gossip:
             self._step = self._steps.step
             self._loop = self._steps.loop
             self._start(init_sync)
-            reserve_first_step(comm, self._optimizers.updaters, after_backward=False)
+            reserve_gradients(comm)
             if self._keeps_weights:
                 self._keep_weights_on_stop(self.output_dir)
 

@@ -354,20 +354,25 @@ class StepHooks:
         def closure_with_reduction() -> Any:
             self._cancel_update(call)
             loss = closure()
-            if call.role is _Role.OUTERMOST:
-                self._step.reduce_for(call.optimizer)
-            self._begin_update(call, has_closure=True)
+            self._after_closure(call)
             return loss
 
         if len(args) > 1:
             return (args[0], closure_with_reduction, *args[2:]), kwargs
         return args, {**kwargs, "closure": closure_with_reduction}
 
+    @torch.compiler.disable
+    def _after_closure(self, call: _Call) -> None:
+        if call.role is _Role.OUTERMOST:
+            self._step.reduce_for(call.optimizer)
+        self._begin_update(call, has_closure=True)
+
     def _begin_update(self, call: _Call, has_closure: bool) -> None:
         is_outermost = call.role is _Role.OUTERMOST
         call.update = self._step.before_update(call.optimizer, is_outermost, has_closure, call.is_compiled)
         call.is_updating = True
 
+    @torch.compiler.disable
     def _cancel_update(self, call: _Call) -> None:
         if call.is_updating:
             call.is_updating = False

@@ -2,6 +2,7 @@
 
 import contextlib
 import math
+import weakref
 from collections.abc import Callable, Collection, Hashable
 from typing import SupportsFloat, cast
 
@@ -12,7 +13,7 @@ from torch.optim import Optimizer
 from .._checks.all_checks import Checks
 from .._checks.privacy import reject_shared_norm, require_local_gradients
 from .._comm.communicator import Communicator
-from .._comm.gpu_memory import reserve_first_step
+from .._comm.gpu_memory import reserve_optimizer_state
 from .._comm.measures import are_finite
 from .._comm.tensors import stored_values
 from .._core import Reporter
@@ -101,6 +102,7 @@ class TrainingStep:
         self.updated_in_iteration = False
         self._script_mixed = False  # it has exchanged values with its neighbours after the last step
         self._last_lr = math.nan
+        self._with_memory: weakref.WeakSet[Optimizer] = weakref.WeakSet()  # those whose state fits
         self._balanced = comm.peer.worker.balanced()
         self._joined_with = accumulation_steps
         self._asked_for_count_in: int | None = None  # the value of ``taken`` at the last micro_batches()
@@ -211,17 +213,22 @@ class TrainingStep:
 
     def before_unscaling(self) -> None:
         """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
-        self._end_short_window()
         self.end_replays()
+        self._end_short_window()
 
     def end_replays(self) -> None:
-        """Does what the end of a backward pass would have done, if CUDA graphs have run the step's passes."""
+        """Does what the end of a backward pass would have done, if the script has replayed a CUDA graph.
+
+        A graph runs no hooks. The script announces it with a ``no_sync()`` block that has no visible pass.
+        """
         flat = self._comm.flat
-        if self.state.has_backward or flat.device.type != "cuda" or not self.sync.requests.take_ended_block():
+        if flat.device.type != "cuda" or not self.sync.requests.take_replay():
             return
         indices = range(len(flat.parameters))
         if not self._have_gradients(indices):
             return
+        if self.sync.history.any_written():  # as after the passes that warm up for a capture
+            self.state.discard()
         self.sync.assign_gradients()
         for optimizer in list(self.state.overflowed):  # that was in the previous step
             self._overflows.forget(optimizer)
@@ -256,6 +263,7 @@ class TrainingStep:
         reject_shared_norm(self._comm)
         statistics = self._estimators.statistics
         indices = statistics.validate_clipping(parameters, norm_type)
+        self.end_replays()
         self._end_short_window()
         if not self._belong_to_counted_step(indices):
             self._reduce_for_clipping(indices)
@@ -329,10 +337,13 @@ class TrainingStep:
         self._checks.note_optimizer(optimizer)
         if self._optimizers.admit(optimizer):
             self._estimators.lr_scale.validate()
-            reserve_first_step(self._comm, self._optimizers.updaters_in(optimizer), after_backward=True)
 
     def reduce_for(self, optimizer: Optimizer) -> None:
         """The gradients for that call exist now: at once without a closure, and otherwise after it."""
+        self.end_replays()
+        if optimizer not in self._with_memory:
+            self._with_memory.add(optimizer)
+            reserve_optimizer_state(self._comm, self._optimizers.updaters_in(optimizer))
         indices = self._optimizers.indices(optimizer)
         if self.state.is_counted(optimizer):
             is_late = self.state.phase is Phase.COUNTED and not self.state.overflowed

@@ -31,7 +31,7 @@ class SyncRequests:
         self.forward_called = False
         self.only_marked = False
         self.was_disabled = False
-        self._has_ended_block = False
+        self._lacks_pass = False  # since the script has last entered no_sync()
         self._enabled = True
         self._is_marked = False
         self._has_wrapper = False  # the wrapper has ever run
@@ -47,14 +47,15 @@ class SyncRequests:
     def enabled(self, value: bool) -> None:
         self._count_forward()
         if self._enabled and not value:
-            self.was_disabled = True
-        self._has_ended_block = value and (self._has_ended_block or not self._enabled)
+            self.was_disabled = self._lacks_pass = True
         self._enabled = value
 
-    def take_ended_block(self) -> bool:
-        """Returns whether the script has left ``no_sync()`` since the last call, and in this step."""
-        has_ended, self._has_ended_block = self._has_ended_block, False
-        return has_ended
+    def take_replay(self) -> bool:
+        """Returns, once, whether ``no_sync()`` has ended and no backward pass has run since it began."""
+        if not self._enabled:
+            return False
+        lacks_pass, self._lacks_pass = self._lacks_pass, False
+        return lacks_pass
 
     @contextlib.contextmanager
     def marked(self) -> Iterator[None]:
@@ -84,11 +85,11 @@ class SyncRequests:
 
     def end_backward(self) -> None:
         self._count_forward()
-        self._requested = False
+        self._requested = self._lacks_pass = False
 
     def end_step(self, had_backward: bool) -> None:
         self._count_forward()
-        self.was_disabled = self._has_ended_block = False
+        self.was_disabled = self._lacks_pass = False
         if not had_backward:  # its forward passes were for torch.autograd.grad()
             self._requested = False
         if not self._requested:  # otherwise, the next step's forward pass has already run

@@ -95,3 +95,20 @@ def test_compiled_optimizer_stays_compiled_and_gets_the_multipliers(name, settin
 
     # One graph is for the all-reduce warm-up.
     assert launch(run, 3) == [(2, steps)] * 3
+
+
+def test_compiled_optimizer_keeps_the_small_updates_of_bf16_weights():
+    def fit(is_compiled):
+        torch.manual_seed(0)
+        model = nn.ParameterList([0.05 * torch.randn(1024)]).bfloat16()
+        optimizer = torch.optim.AdamW(model.parameters(), 1e-4)
+        update = torch.compile(lambda: optimizer.step(), backend="eager") if is_compiled else optimizer.step
+        with join(model, optimizer, lr_scale=4):
+            initial = flat(model).float()
+            for _ in range(8):
+                model[0].grad = torch.ones_like(model[0])
+                update()
+            return (initial - flat(model)).mean().item()
+
+    for compiled, eager in launch(lambda: (fit(True), fit(False)), 2):
+        assert compiled == pytest.approx(eager, rel=0.05)

@@ -29,7 +29,7 @@ def model_on_gpu_of(models):
     ("models", "algorithm", "fragments"),
     [
         (1.5, None, ["an allocation failed", "the exchange needs about", "overlap: none ("]),
-        (5, None, ["has no room for 151 MB of gradients and optimizer state", "overlap: none ("]),
+        (3.4, None, ["has no room for 50.3 MB of gradients", "overlap: none ("]),
         (1.5, "choco-sgd", ["has no room for a float32 copy of the model (50.3 MB)", "use the default"]),
     ],
 )
@@ -37,7 +37,7 @@ def test_join_names_settings_that_need_less(models, algorithm, fragments):
     def run():
         model = model_on_gpu_of(models)
         with raises("out of memory", *fragments):
-            join(model, adamw(model), algorithm)
+            gossamer.join(model, adamw(model), algorithm, out=None)
 
     launch(run, 2)
 
@@ -45,14 +45,14 @@ def test_join_names_settings_that_need_less(models, algorithm, fragments):
 @pytest.mark.parametrize("settings", [{"overlap": "none"}, {"algorithm": "d-psgd"}, {"check_memory": False}])
 def test_those_settings_pass_the_check(settings):
     def run():
-        model = model_on_gpu_of(5)
-        with raises("interrupted", kind=KeyError), join(model, adamw(model), **settings):
+        model = model_on_gpu_of(3.4)
+        with raises("interrupted", kind=KeyError), gossamer.join(model, adamw(model), out=None, **settings):
             raise KeyError("interrupted")  # the fake GPUs would take minutes for a step
 
     launch(run, 2)
 
 
-def test_optimizer_that_follows_the_wrapper_is_checked_before_its_update():
+def test_state_of_adam_is_checked_before_its_first_update():
     def run():
         model = model_on_gpu_of(5)
         wrapper = gossamer.GossipDataParallel(model, out=None, exact_steps=0)

@@ -1,5 +1,7 @@
 """Tests CUDA graphs. tests/gpu/scripts/graphs.py compares more jobs with and without them."""
 
+import contextlib
+import itertools
 import math
 
 import pytest
@@ -166,6 +168,85 @@ def test_replays_are_unscaled_and_clipped_like_backward_passes(algorithm):
         return flat(model), scales, gossip.step
 
     launch(lambda: assert_identical(fit(True), fit(False)), 2)
+
+
+@pytest.mark.parametrize("warm_up", ["reduced", "local", "in place"])
+def test_passes_that_warm_up_for_a_capture_do_not_hide_its_replays(warm_up):
+    def fit(graphed):
+        model = mlp()
+        optimizer = sgd(model)
+        with join(model, optimizer, "all-reduce") as gossip:
+            with gossip.no_sync() if warm_up == "local" else contextlib.nullcontext():
+                backward(model, 0)
+            optimizer.zero_grad(set_to_none=warm_up != "in place")
+            replay = graphed and capture_backward(model)
+            for step in range(4):
+                if replay:
+                    optimizer.zero_grad(set_to_none=False)
+                    with gossip.no_sync():
+                        replay(step)
+                else:
+                    optimizer.zero_grad()
+                    backward(model, step)
+                if step == 1:  # a step that all peers skip
+                    gossip.clip_grad_norm_(0.1)
+                    continue
+                if step != 2:
+                    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+        return flat(model)
+
+    launch(lambda: assert_identical(fit(True), fit(False)), 2)
+
+
+def test_each_optimizer_of_a_step_may_have_its_own_graph():
+    def fit(graphed):
+        models = nn.ModuleList([mlp(1), mlp(2)])
+        optimizers = [sgd(model) for model in models]
+        with join(models, optimizers, exact_steps=3) as gossip:
+            replays = [graphed and capture_backward(model) for model in models]
+            for step, (model, optimizer, replay) in itertools.product(
+                range(5), list(zip(models, optimizers, replays, strict=True))
+            ):
+                if replay:
+                    with gossip.no_sync():
+                        replay(step)
+                else:
+                    optimizer.zero_grad()
+                    backward(model, step)
+                optimizer.step()
+        return flat(models)
+
+    launch(lambda: assert_identical(fit(True), fit(False)), 2)
+
+
+def test_averaged_model_keeps_reassigned_weights_and_overlapping_buffers():
+    def run():
+        model, table = mlp(), torch.arange(8.0, device="cuda")
+        model.register_buffer("table", table)
+        model.register_buffer("head", table[:2])
+        address = model[0].weight.data_ptr()
+        with join(model, sgd(model)) as gossip:
+            with gossip.averaged_model():
+                state = model.state_dict()
+                model[0].weight.data = torch.full_like(model[0].weight, 7)
+                gossip.state_dict()
+            assert (model[0].weight == 7).all() and model[0].weight.data_ptr() == address
+            assert state["table"].tolist() == table.tolist() == list(range(8))
+
+    launch(run, 2)
+
+
+def test_new_gradients_that_share_memory_on_one_rank_are_separated():
+    def run():
+        model = nn.ParameterList([torch.ones(2, 2), torch.ones(2, 2)]).cuda()
+        first, second = model
+        with join(model, sgd(model), "all-reduce"):
+            total = first.t() + (2 * second.t() if rank() else second.t())
+            (total * torch.ones(2, 2, device="cuda").t()).sum().backward()
+            assert (first.grad == 1).all() and (second.grad == 1.5).all()
+
+    launch(run, 2)
 
 
 def test_graph_evaluates_the_averaged_model():

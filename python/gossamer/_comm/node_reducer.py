@@ -186,25 +186,15 @@ class NodeReducer:
         first = self._parameters[bucket[0]]
         buffer = torch.empty(places.size + len(flags), dtype=gradient_dtype(first), device=first.device)
         means = dict(zip(bucket, itertools.starmap(buffer.as_strided, places.views), strict=True))
-        targets, sources = [], []
-        # A plain sum could overflow, and NVLink switches cannot compute NCCL's own average.
-        divisor = self._group.size if first.is_cpu else 1  # a GPU divides all at once, to save launches
-        with torch.no_grad():
+        with torch.no_grad():  # a plain sum could overflow, and NVLink switches cannot compute NCCL's average
             for index, mean in means.items():
                 gradient = self._parameters[index].grad
                 if gradient is None:
                     mean.zero_()
                 elif gradient.is_sparse:
-                    mean.zero_().add_(gradient, alpha=1 / divisor)
-                elif first.is_cpu:
-                    torch.div(gradient, divisor, out=mean)
+                    mean.zero_().add_(gradient, alpha=1 / self._group.size)
                 else:
-                    targets.append(mean)
-                    sources.append(gradient)
-            if targets:
-                torch._foreach_copy_(targets, sources)
-            if not first.is_cpu:
-                buffer.div_(self._group.size)
+                    torch.div(gradient, self._group.size, out=mean)
         tail = buffer[places.size :]
         if flags:
             tail.copy_(torch.frombuffer(bytearray(flags), dtype=torch.uint8))

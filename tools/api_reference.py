@@ -52,7 +52,6 @@ ALIASES = ["_experiments.statistics.Source", "_runtime.peer.StrPath", "_experime
 OTHER_TYPES = [
     "_state.epochs.EpochBatches",
     "_framework.gossip.FrameworkGossip",
-    "_state.registered.Stateful",
 ]
 # Docstrings cannot contain links, so they name the guides.
 GUIDES = {

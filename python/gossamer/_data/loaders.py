@@ -2,13 +2,14 @@
 
 import contextlib
 import copy
-from collections.abc import Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 from .._runtime import rng
+from .._runtime.generator_state import GeneratorState, set_states, states_of
 
 _MAX_WRAPPED_LOADERS = 256  # a longer list in a wrapper holds data
 
@@ -167,10 +168,13 @@ class RandomStart:
     Attributes:
         states: Those of the loader's ``own`` generators and, once the pass has begun, the ``global`` ones.
             Checkpoints must keep them.
+        registered: Returns the generators of ``register_state()`` by name. A dataset or sampler may use them,
+            but so may the script, so they are treated like the global ones.
     """
 
     def __init__(self) -> None:
         self.states: dict[str, Any] = {}
+        self.registered: Callable[[], Mapping[str, GeneratorState]] = dict
 
     @property
     def has_begun(self) -> bool:
@@ -187,7 +191,8 @@ class RandomStart:
             if not is_first_pass and getattr(each, "persistent_workers", False):
                 with rng.preserved():  # only the first iter() of such a loader draws a seed for the workers
                     iter(each)
-        set_generator_states(loader, self.states["own"])
+        with self._preserving_registered():
+            set_generator_states(loader, self.states["own"])
         if not self.has_begun:
             self.states = {}
 
@@ -196,9 +201,22 @@ class RandomStart:
         """Records the state for the block's ``iter(loader)`` or, if the block ``repeats`` one, applies it."""
         if not repeats:
             self.states = {"own": generator_states(loader), "global": rng.get_state()}
+            if registered := self.registered():
+                self.states["registered"] = states_of(registered)
             yield
             return
-        with rng.preserved():
+        with rng.preserved(), self._preserving_registered():
             rng.set_state(self.states["global"])
+            set_states(self.registered(), self.states.get("registered", {}))
             set_generator_states(loader, self.states["own"])
             yield
+
+    @contextlib.contextmanager
+    def _preserving_registered(self) -> Iterator[None]:
+        known = self.states.get("registered", {})
+        generators = {name: generator for name, generator in self.registered().items() if name in known}
+        states = states_of(generators)
+        try:
+            yield
+        finally:
+            set_states(generators, states)

@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from .._runtime.errors import ConfigError, printable
+from .held_objects import state_of
 from .hyperparameters import copy_values, hyperparameters
 from .schedulers import follows_calls, replay_schedule
 
@@ -36,7 +37,7 @@ class ScriptValues:
         self.is_optimizer = isinstance(self.owner, Optimizer)
         self.optimizer = self.owner if self.is_optimizer else _unwrap(self.owner.optimizer, "optimizer")
         self.groups = [copy_values(group) for group in self.optimizer.param_groups]
-        self.state = None if self.is_optimizer else copy.deepcopy(self.owner.state_dict())
+        self.state = None if self.is_optimizer else copy.deepcopy(state_of(self.owner))
 
 
 def _unwrap(value: Any, attribute: str) -> Any:

@@ -10,6 +10,8 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from .held_objects import held_schedulers
+
 # An optimizer that contains others has their settings, but not their constructors.
 _COMMON_SETTINGS = ("lr", "weight_decay", "betas", "eps", "momentum")
 # Constructor arguments that select an optimizer's kernels.
@@ -25,6 +27,10 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     """
     if isinstance(owner, Optimizer):
         return _of_optimizer(owner)
+    return _of_scheduler(owner, held_schedulers(owner) if isinstance(owner, LRScheduler) else [], [owner])
+
+
+def _of_scheduler(owner: Any, held: list[LRScheduler], seen: list[Any]) -> dict[str, str]:
     values = {}
     if isinstance(owner, LRScheduler):
         for name in argument_names(owner):
@@ -35,8 +41,11 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     parts = list(getattr(owner, "_schedulers", []))
     if hasattr(owner, "scheduler"):
         parts.append(owner.scheduler)
-    for part in parts:
-        for name, text in hyperparameters(part).items():
+    for part in [*parts, *held]:
+        if part in seen:
+            continue
+        seen.append(part)
+        for name, text in _of_scheduler(part, [], seen).items():
             key = f"{type(part).__name__}.{name}"
             if values.get(key):  # several parts have the same class
                 text = f"{values[key]}, {text}"

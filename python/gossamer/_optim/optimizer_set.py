@@ -11,7 +11,7 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .hyperparameters import hyperparameters
-from .optimizers import is_built_in, parameters_of, parts_of
+from .optimizers import is_built_in, nested_optimizers, parameters_of, parts_of
 from .turns import OptimizerTurns
 
 
@@ -61,10 +61,14 @@ class OptimizerSet:
         if optimizer in self.attached or optimizer in self.updaters:
             return
         self.validate(optimizer)
+        self.add(optimizer)
+        self.on_attach()
+
+    def add(self, optimizer: Optimizer) -> None:
+        """Like ``attach()``, but leaves the validation to the optimizer's first step, and calls nothing."""
         self._add_turn(optimizer)
         self.updaters += [other for other in self.updaters_in(optimizer) if other not in self.updaters]
         self._save(optimizer)
-        self.on_attach()
 
     def admit(self, optimizer: Optimizer) -> bool:
         """Call whenever the script steps an optimizer. Returns whether that is new to this object.
@@ -115,7 +119,8 @@ class OptimizerSet:
                 self._save(part)
         if optimizer not in self.attached:
             self.attached.append(optimizer)
-            self.settings[optimizer] = hyperparameters(optimizer)
+            for each in nested_optimizers(optimizer):  # by its first step, an inner one may have another rate
+                self.settings.setdefault(each, hyperparameters(each))
 
     @staticmethod
     def _has_own_state_dict(optimizer: Optimizer) -> bool:

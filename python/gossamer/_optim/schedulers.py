@@ -17,6 +17,7 @@ from torch.optim.lr_scheduler import ChainedScheduler, LRScheduler, ReduceLROnPl
 from .._comm.forms import Forms
 from .._comm.serialization import MalformedError
 from .._runtime.errors import ConfigError
+from .held_objects import held_schedulers, load_into, state_of
 
 _REMEDY = (
     "call its step() in every iteration, or only between the epochs of gossip.epochs(); SequentialLR and "
@@ -37,12 +38,12 @@ class _Rewind:
             groups = []
             for group in scheduler.optimizer.param_groups:
                 groups.append({key: copy.deepcopy(group[key]) for key in self._SCHEDULED if key in group})
-            position = {"last_epoch": _calls_of(scheduler), "state": scheduler.state_dict(), "groups": groups}
+            position = {"last_epoch": _calls_of(scheduler), "state": state_of(scheduler), "groups": groups}
         self.position: Mapping[str, Any] = position
         self.last_epoch: int = self.position["last_epoch"]
 
     def apply(self) -> None:
-        self.scheduler.load_state_dict(self.position["state"])
+        load_into(self.scheduler, self.position["state"])
         groups = self.scheduler.optimizer.param_groups
         for group, values in zip(groups, self.position["groups"], strict=False):
             for key in values.keys() & self._SCHEDULED:
@@ -259,19 +260,22 @@ def follows_calls(value: object) -> bool:
 
 def replay_schedule(schedulers: Sequence[tuple[LRScheduler, Any]]) -> None:
     """Takes the schedulers of one optimizer back to the given states, and repeats their calls since then."""
-    targets = [_calls_of(scheduler) for scheduler, _ in schedulers]
+    targets = [_position_of(scheduler) for scheduler, _ in schedulers]
     for scheduler, state in schedulers:
-        scheduler.load_state_dict(copy.deepcopy(state))
+        load_into(scheduler, copy.deepcopy(state))
     last = schedulers[-1][0]
     for group, rate in zip(last.optimizer.param_groups, copy.deepcopy(last.get_last_lr()), strict=False):
         group["lr"] = rate
-    calls = [
-        target - _calls_of(scheduler) for (scheduler, _), target in zip(schedulers, targets, strict=True)
-    ]
-    for call in range(max(calls)):
-        for (scheduler, _), count in zip(schedulers, calls, strict=True):
-            if call < count:
+    for _ in range(max(targets) + 1):
+        for (scheduler, _), target in zip(schedulers, targets, strict=True):
+            if _position_of(scheduler) < target:
                 _repeat_call(scheduler)
+
+
+def _position_of(scheduler: LRScheduler) -> int:
+    """Returns a count that grows with each call, even if the scheduler passes that on to one it holds."""
+    held = held_schedulers(scheduler)
+    return _calls_of(scheduler) + sum(max(getattr(each, "last_epoch", 0) + 1, 0) for each in held)
 
 
 def _repeat_call(scheduler: LRScheduler) -> None:

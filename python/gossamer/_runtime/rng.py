@@ -45,8 +45,7 @@ def set_state(state: dict[str, Any], gpu: int | None = None) -> None:
     set_numpy_state(state["numpy"])
     torch = sys.modules.get("torch")
     if torch and state["torch"] is not None:
-        _, left, _, index = _TORCH_HEADER.unpack(bytes(state["torch"][: _TORCH_HEADER.size].tolist()))
-        _check_position(index + left - 1)
+        check_torch_state(state["torch"])
         torch.set_rng_state(state["torch"].cpu())
         if state["cuda"] is not None and torch.cuda.is_available():
             torch.cuda.set_rng_state(state["cuda"].cpu(), "cuda" if gpu is None else gpu)
@@ -57,13 +56,19 @@ def set_numpy_state(state: Any) -> None:
     import numpy
 
     kind, keys, position, has_gauss, gauss = state
-    _check_position(position)
+    check_position(position)
     numpy.random.set_state((kind, keys, position, has_gauss, gauss))
 
 
-def _check_position(position: int) -> None:
+def check_torch_state(state: Any) -> None:
+    """Like ``check_position()``, for the state of one of PyTorch's generators on the CPU."""
+    _, left, _, index = _TORCH_HEADER.unpack(bytes(state[: _TORCH_HEADER.size].tolist()))
+    check_position(index + left - 1)
+
+
+def check_position(position: int, words: int = _MERSENNE_WORDS) -> None:
     """The libraries use it as an index without checking it, and a checkpoint may come from another member."""
-    if not 0 <= position <= _MERSENNE_WORDS:
+    if not 0 <= position <= words:
         raise from_core(ErrorCode.CORRUPT, b"the loaded state of a random number generator is corrupt")
 
 

@@ -60,6 +60,7 @@ class Epochs:
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
         left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
+        random: The random state with which the current pass has begun.
         skip_schedules: Advances the schedulers past an epoch. Returns False if that is not possible.
         declare_batches: Receives the length of each list of batches before its step, and the usual length.
     """
@@ -81,6 +82,7 @@ class Epochs:
         # A state is loaded before the script names its loader, so the first two outlast the readers.
         self._at = EpochPosition()
         self._passes = OwnPaceLoader(shares.rank, elastic)
+        self.random = self._passes.random
         self._reader: EpochReader = OwnPaceReader(self._at, self._passes, shares)
         self._loader: Any = None
 
@@ -403,7 +405,7 @@ class Epochs:
 
     def _divide(self, step: int, repeat: bool, accepts_change: bool) -> None:
         """Finds the rest of an interrupted epoch if the number of processes or of batches has changed."""
-        at, random = self._at, self._passes.random
+        at, random = self._at, self.random
         old, done = at.division, at.steps_done(step)
         at.division = new = self._describe_division()
         self._check_later_machine(new["steps"])

@@ -9,7 +9,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from .._optim.optimizer_set import OptimizerSet
-from .._runtime import rng
 from .loop_ends import LoopEnds
 from .state import TrainingState
 
@@ -127,7 +126,7 @@ class LoopHistory:
             self._note_end(loop)
 
     def _note_end(self, loop: Loop) -> None:
-        self._at_end, self._random_at_end = self._groups(), rng.get_state()
+        self._at_end, self._random_at_end = self._groups(), self._state.random_state()
         self._ends.save(str(loop))
 
     def _keep_state(self, loop: Loop) -> None:
@@ -138,7 +137,7 @@ class LoopHistory:
             self._gap = self._groups(), self._groups()
         self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
         if self._random_before_gap:  # and so has a random split of the data
-            rng.set_state(self._random_before_gap)
+            self._state.set_random_state(self._random_before_gap)
         self._ends.begin_repeat(str(loop))
 
     def _replaced_by_setup(self) -> _Groups:

@@ -17,6 +17,7 @@ from .._comm.forms import UNCHECKED, Forms, Kept, is_scalar
 from .._comm.serialization import MalformedError
 from .._comm.tensors import is_dense, is_sharded, local, sharding_of
 from .._core import has_foreign_members
+from .._optim.held_objects import load_into, state_of
 from .._optim.hyperparameters import IMPLEMENTATION_OPTIONS, argument_names
 from .._optim.optimizers import is_built_in, nested_optimizers, parameters_of
 from .._runtime.classes import is_instance
@@ -34,7 +35,7 @@ def load_foreign(owner: Any, state: Any, name: str, forms: Forms) -> None:
     """
     state = forms.conform(state, _own_state_dict(owner), name)
     with keeping_form(owner, forms):
-        owner.load_state_dict(state)
+        load_into(owner, state)
 
 
 @contextlib.contextmanager
@@ -51,7 +52,7 @@ def keeping_form(owner: Any, forms: Forms | None) -> Iterator[None]:
     Raises:
         MalformedError: The loaded state does not fit an optimizer.
     """
-    snapshots = [_Snapshot(optimizer) for optimizer in _optimizers_in(owner)]
+    snapshots = [_Snapshot(optimizer) for optimizer in optimizers_in(owner)]
     try:
         yield
         for snapshot in snapshots:
@@ -66,8 +67,8 @@ def keeping_form(owner: Any, forms: Forms | None) -> Iterator[None]:
         raise
 
 
-def _optimizers_in(owner: Any) -> list[Optimizer]:
-    """Leaves out the wrappers whose groups and state are properties that refer to another optimizer."""
+def optimizers_in(owner: Any) -> list[Optimizer]:
+    """Like ``nested_optimizers()``, without wrappers whose groups and state refer to another optimizer."""
     found = [item for item in nested_optimizers(owner) if isinstance(item, Optimizer)]
     return [optimizer for optimizer in found if {"param_groups", "state"} <= vars(optimizer).keys()]
 
@@ -92,10 +93,10 @@ def _own_state_dict(owner: Any) -> Any:
         return marked
 
     with contextlib.ExitStack() as hooks:
-        for optimizer in _optimizers_in(owner):
+        for optimizer in optimizers_in(owner):
             if hasattr(optimizer, "_optimizer_state_dict_post_hooks"):  # not all call Optimizer.__init__()
                 hooks.enter_context(optimizer.register_state_dict_post_hook(record))
-        return mark(owner.state_dict())
+        return mark(state_of(owner))
 
 
 def _keep_structure(group: Any) -> Any:

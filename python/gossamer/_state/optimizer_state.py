@@ -1,7 +1,8 @@
 """Saves and restores the optimizers. Their state dicts are opaque, and may have any form."""
 
+import contextlib
 import weakref
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -11,12 +12,14 @@ from .._comm.forms import Forms
 from .._comm.serialization import PackedTensor, encode
 from .._comm.tensors import checksum, is_sharded, shard_like, sharding_of
 from .._optim.changes import ScriptValues
-from .._optim.hyperparameters import copy_values
+from .._optim.held_objects import load_into
+from .._optim.hyperparameters import copy_values, hyperparameters
 from .._optim.moments import reset_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import parameters_of
 from .._runtime.errors import ConfigError
-from .optimizer_form import keeping_form, load_foreign
+from .optimizer_form import keeping_form, load_foreign, optimizers_in
+from .reloading import is_same_state
 
 
 class OptimizerStates:
@@ -38,6 +41,18 @@ class OptimizerStates:
         # The values in the parameter groups that were loaded since the last step.
         self._loaded_groups: weakref.WeakKeyDictionary[Optimizer, list[Any]] = weakref.WeakKeyDictionary()
 
+    def by_name(self) -> dict[str, Optimizer]:
+        """Returns the attached optimizers, and then the others inside them."""
+        attached = self._optimizers.by_name()
+        named = dict(attached)
+        for name, optimizer in attached.items():
+            for index, inner in enumerate(optimizers_in(optimizer)):
+                if inner not in named.values():
+                    named[f"{name}.{index}"] = inner
+                    if inner not in self._optimizers.settings:  # its holder has created it since
+                        self._optimizers.settings[inner] = hyperparameters(inner)
+        return named
+
     def collect(self) -> dict[str, Any]:
         """Returns an entry for each optimizer, whose tensors are not copies.
 
@@ -45,8 +60,12 @@ class OptimizerStates:
             ConfigError: An optimizer could not load its state dict from that entry.
         """
         entries = {}
-        for name, optimizer in self._optimizers.by_name().items():
-            state_dict = optimizer.state_dict()
+        saved: list[Optimizer] = []  # those whose state is part of an entry
+        for name, optimizer in self.by_name().items():
+            if optimizer in saved and optimizer not in self._optimizers.attached:
+                continue
+            with _noting_saved(optimizer, saved):
+                state_dict = optimizer.state_dict()
             entries[name] = {
                 "state_dict": state_dict,
                 "shards": _locate_shards(optimizer, state_dict, name),
@@ -76,8 +95,11 @@ class OptimizerStates:
         """
         if not self.pending:  # this runs between all steps, and naming the optimizers takes time
             return []
+        for inner in self.by_name().values():  # in the saved job, its first step may have attached it
+            if inner not in self._optimizers.attached and self._optimizers.key(inner) in self.pending:
+                self._optimizers.add(inner)
         loaded = []
-        for name, optimizer in self._optimizers.by_name().items():
+        for name, optimizer in self.by_name().items():
             if name in self.pending:
                 entry = self._loaded[name] = self.pending.pop(name)
                 script = ScriptValues(
@@ -128,6 +150,15 @@ class OptimizerStates:
         for group, values in zip(optimizer.param_groups, loaded, strict=False):
             group.update(copy_values(values))
 
+    @contextlib.contextmanager
+    def keeping_loaded_groups(self) -> Iterator[None]:
+        """Wrap the loading of an object. One that repeats its steps would decay the loaded rates again."""
+        before = {each: list(map(copy_values, each.param_groups)) for each in self._loaded_groups}
+        yield
+        for optimizer, groups in before.items():
+            if not is_same_state(groups, list(map(copy_values, optimizer.param_groups))):
+                self.restore_groups(optimizer)
+
     def end_step(self) -> None:
         self._loaded_groups.clear()
         self._loaded, self.has_successors = {}, False
@@ -138,6 +169,8 @@ class OptimizerStates:
         Raises:
             ConfigError: State is waiting for it.
         """
+        if optimizer in self.by_name().values():  # it is inside an attached one, and is loaded with that
+            return
         name = self._optimizers.key(optimizer)
         if self.has_successors and name in self._loaded:  # it replaces one that has loaded its state
             self.pending[name] = self._loaded[name]
@@ -148,10 +181,20 @@ class OptimizerStates:
             )
 
 
+@contextlib.contextmanager
+def _noting_saved(container: Optimizer, saved: list[Optimizer]) -> Iterator[None]:
+    """Appends the optimizers inside ``container`` whose ``state_dict()`` the block calls."""
+    with contextlib.ExitStack() as hooks:
+        for inner in optimizers_in(container):
+            if inner is not container and hasattr(inner, "_optimizer_state_dict_pre_hooks"):
+                hooks.enter_context(inner.register_state_dict_pre_hook(saved.append))
+        yield
+
+
 def load_in_place(owner: Any, state: Any) -> None:
     """Calls ``load_state_dict()``. An optimizer keeps its groups, in which the script may set its rates."""
     if getattr(type(owner), "load_state_dict", None) is not Optimizer.load_state_dict:
-        owner.load_state_dict(state)
+        load_into(owner, state)
         return
     groups = list(owner.param_groups)
     owner.load_state_dict(state)
@@ -173,10 +216,10 @@ def state_checksums(optimizer: Optimizer) -> list[int]:
     """Returns checksums of an optimizer's tensors, except for hyperparameters, which a script may change."""
     tensors: dict[str, Tensor] = {}
     encode(optimizer.state_dict(), "state", tensors)
-    hyperparameters: set[int] = set()
+    settings: set[int] = set()
     for group in optimizer.param_groups:
-        hyperparameters.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
-    return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in hyperparameters]
+        settings.update(value.data_ptr() for value in group.values() if isinstance(value, Tensor))
+    return [checksum(tensor) for tensor in tensors.values() if tensor.data_ptr() not in settings]
 
 
 def _map_tensors(value: Any, function: Callable[[Any], Any], path: str) -> Any:

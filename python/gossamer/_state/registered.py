@@ -1,8 +1,9 @@
 """The objects of ``register_state()``, and the loaded states that wait for them."""
 
+import functools
 import warnings
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
 from torch import nn
@@ -14,12 +15,17 @@ from .._comm.communicator import Communicator
 from .._comm.forms import Forms
 from .._comm.serialization import check_text, deep_copy
 from .._core import Checkpointer
+from .._optim.held_objects import state_of
 from .._optim.schedulers import SchedulerSync
 from .._runtime.errors import ConfigError, printable
+from .._runtime.generator_state import GeneratorState
 from . import extra_state
+from .adapters import ADAPTERS
 from .epochs import Epochs
 from .optimizer_form import load_foreign
+from .optimizer_state import load_in_place
 from .rank_state import RankFile, is_loader
+from .reloading import Reloader
 
 _EPOCHS = "epochs()"  # the entry of a rank's file for the loader of that loop
 
@@ -55,6 +61,7 @@ class RegisteredObjects:
         self._comm, self._checkpointer, self._elastic = comm, checkpointer, comm.run.elastic
         self._epochs, self._schedulers, self._forms = epochs, schedulers, forms
         self._objects = objects
+        epochs.random.registered = self.generators
         self.pending: dict[str, Any] = {}
         self.foreign: set[str] = set()  # the names of the pending objects that another member has sent
         self.of_rank: set[str] = set()  # the names of the objects that belong to this rank
@@ -65,6 +72,15 @@ class RegisteredObjects:
         self._before_dry_run: dict[str, Any] = {}  # the states of the rank's objects
         self._saved_processes = comm.regular_size  # of the job that saved the pending objects
         self.loaded: dict[str, Any] = {}  # the states that objects have loaded since the last step
+        self._reloaders: dict[int, Reloader] = {}  # by the ids of the objects, which they keep alive
+
+    def add(self, objects: Mapping[str, Stateful]) -> None:
+        self._objects.update(objects)
+        self._reloaders = {
+            id(value): self._reloaders.get(id(value)) or Reloader(value)
+            for value in self._objects.values()
+            if not (isinstance(value, ADAPTERS) or is_loader(value))
+        }
 
     def set_owner(self, name: str, is_of_rank: bool) -> None:
         if is_of_rank:
@@ -81,7 +97,7 @@ class RegisteredObjects:
     def states(self, names: set[str]) -> dict[str, Any]:
         # The epoch loop saves its own loader, together with the position that belongs to it.
         states = {
-            name: value.state_dict()
+            name: state_of(value)
             for name, value in self._objects.items()
             if name in names and not self._epochs.owns(value)
         }
@@ -127,14 +143,27 @@ class RegisteredObjects:
             check_text(state)
         extra_state.fill_in(state, value)
         if is_foreign:
-            load_foreign(value, state, name, self._forms)
+            self._load(value, state, lambda each: load_foreign(value, each, name, self._forms))
         else:
-            value.load_state_dict(state)
+            self.reload(value, state)
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
             raise ConfigError(
                 f"the script holds an iterator of '{name}' from before its position was restored, which "
                 "would repeat samples; call resume() before iter(), or iterate with epochs()"
             )
+
+    def reload(self, value: Stateful, state: Any) -> None:
+        """Loads a state that needs no checks."""
+        self._load(value, state, functools.partial(load_in_place, value))
+
+    def _load(self, value: Stateful, state: Any, load: Callable[[Any], None]) -> None:
+        if id(value) in self._reloaders:
+            self._reloaders[id(value)].load(state, load)
+        else:
+            load(state)
+
+    def generators(self) -> dict[str, GeneratorState]:
+        return {name: value for name, value in self._objects.items() if isinstance(value, GeneratorState)}
 
     def keep_for_dry_run(self) -> None:
         """Copies the states of the rank's objects, while this process has only an outline."""

@@ -2,7 +2,7 @@
 
 import contextlib
 import copy
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -11,9 +11,10 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
 from .._comm.tensors import assign, local
+from .._optim.held_objects import state_of
 from .._optim.hyperparameters import copy_values
 from .._runtime import rng
-from .optimizer_state import load_in_place
+from .reloading import is_same_state
 
 
 class Snapshot:
@@ -39,18 +40,23 @@ class Snapshot:
 class KeptState:
     """The model's state, that of further objects, and the random number generators.
 
+    Args:
+        model: The model's state.
+        gpu: The CUDA device whose generator to keep.
+        load: Loads a state into one of the further objects.
+
     Attributes:
-        model: The first of these.
+        model: Its snapshot.
     """
 
-    def __init__(self, model: Any, gpu: int | None) -> None:
-        self.model = Snapshot(model)
+    def __init__(self, model: Any, gpu: int | None, load: Callable[[Any, Any], None]) -> None:
+        self.model, self._load = Snapshot(model), load
         self._gpu, self._random = gpu, rng.get_state(gpu)
         self._others: dict[str, tuple[Any, Snapshot]] = {}
 
     def add(self, owners: Mapping[str, Any]) -> None:
         """Keeps the present state of these optimizers or registered objects."""
-        self._others.update({name: (owner, Snapshot(owner.state_dict())) for name, owner in owners.items()})
+        self._others.update({name: (owner, Snapshot(state_of(owner))) for name, owner in owners.items()})
 
     def module_copies(self) -> dict[str, Any]:
         """Returns the kept states of the registered modules, and leaves those as they are."""
@@ -58,14 +64,17 @@ class KeptState:
         return {name: snapshot.copies() for name, (owner, snapshot) in others if isinstance(owner, nn.Module)}
 
     def restore_others(self, with_modules: bool = True) -> None:
-        """Restores everything but the model."""
-        for owner, snapshot in self._others.values():
+        """Restores everything but the model. An object that has not changed does not load again."""
+        # The optimizers come last, because a scheduler may set their rates when it loads.
+        for owner, snapshot in sorted(self._others.values(), key=lambda kept: isinstance(kept[0], Optimizer)):
             if isinstance(owner, nn.Module) and not with_modules:
+                continue
+            if is_same_state(state_of(owner), snapshot.copies()):
                 continue
             state = snapshot.restore()
             # An optimizer that has gained parameters has another name, under which it loads its saved state.
             if not isinstance(owner, Optimizer) or _count_groups(state) in (None, len(owner.param_groups)):
-                load_in_place(owner, state)
+                self._load(owner, state)
         rng.set_state(self._random, self._gpu)
 
     @contextlib.contextmanager

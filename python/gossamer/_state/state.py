@@ -16,11 +16,15 @@ from .._comm.tensors import checksum
 from .._core import STATE_CHECK_INTERVAL, Checkpointer, StateSource
 from .._data.shares import Shares
 from .._optim.changes import HyperparameterChanges, ScriptValues
+from .._optim.held_objects import state_of
 from .._optim.hyperparameters import hyperparameters
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
+from .._runtime.generator_state import set_states, states_of
+from .adapters import adapt, belongs_to_rank
+from .container_state import ContainerState
 from .epochs import Epochs
 from .magnitudes import StateMagnitudes
 from .model_state import ModelState
@@ -28,10 +32,10 @@ from .optimizer_state import OptimizerStates, state_checksums
 from .rank_state import RankFile, is_loader
 from .registered import RegisteredObjects, Stateful
 from .replica import ModelReplica
+from .scalers import Scalers
 from .size import state_bytes
 from .snapshot import KeptState
 from .stored_form import Entry, StoredForm, drop_incomplete, drop_replica, rejecting_foreign
-from .tensor_state import TensorState
 from .unregistered import UnregisteredObjects
 
 _MAX_SETTINGS = 16  # per name; a script may register a new scheduler in every epoch
@@ -55,6 +59,7 @@ class TrainingState:
         reports_changes: Whether to compare loaded hyperparameters with those of the script.
         changes: Does that.
         unregistered: The objects that the script uses without registering them.
+        scalers: The GradScalers among those.
         records: The parts that serve only to resume. Peers do not send them, and older checkpoints lack them.
         has_loaded: Whether this process continues from a checkpoint or from another peer's state.
         epochs: The position of the epoch loop.
@@ -86,6 +91,7 @@ class TrainingState:
         self.loop_total: Callable[[], int] = lambda: 0
         self._random_in_loop: dict[str, Any] | None = None  # loaded, until that loop continues
         self._objects: dict[str, Stateful] = {}
+        self._owners: dict[str, str | None] = {}  # the arguments with which they were registered
         self._forms = Forms(resizable)
         self._resumed_step: int | None = None  # of the loaded state, unless a running peer has sent it
         self._steps_taken = 0  # by this process
@@ -117,30 +123,47 @@ class TrainingState:
         self._kept: KeptState | None = None
         self.on_undo: Callable[[], None] = lambda: None
         self.unregistered = UnregisteredObjects(comm, optimizers, self._objects.values())
+        self.scalers = Scalers(optimizers, self._objects.values())
         self.records: dict[str, StatePart] = {"unregistered": self.unregistered}
 
     def register(self, objects: Mapping[str, Any], owner: str | None = None) -> None:
         if owner not in (None, "job", "rank"):
             raise ConfigError(f"owner must be 'job' or 'rank', got {owner!r}")
-        objects = {
-            name: TensorState(name, value) if TensorState.fits(value) else value
-            for name, value in objects.items()
-        }
+        objects = adapt(objects, self._objects)
+        self._add(objects, owner)
+        self.catch_up()
+        self._keep(objects)
+
+    def _add(self, objects: Mapping[str, Stateful], owner: str | None) -> None:
         for name, value in objects.items():
-            if not (hasattr(value, "state_dict") and hasattr(value, "load_state_dict")):
-                raise TypeError(
-                    f"{name} needs state_dict() and load_state_dict(), or must consist of tensors; pass "
-                    "plain values to save()"
-                )
-            encode(value.state_dict(), name, {})  # fail now rather than at the first checkpoint
+            encode(state_of(value), name, {})  # fail now rather than at the first checkpoint
             self._schedulers.check(name, value, of_rank=owner == "rank")
         for name, value in objects.items():
-            self._registered.set_owner(name, owner == "rank" or (owner is None and is_loader(value)))
+            self._registered.set_owner(name, owner == "rank" or (owner is None and belongs_to_rank(value)))
             self._note_registration(name, value)
-        self._objects.update(objects)
-        self.catch_up()
+            self._owners[name] = owner
+        self._registered.add(objects)
+
+    def _keep(self, objects: Mapping[str, Stateful]) -> None:
         if self._kept:
             self._kept.add({name: value for name, value in objects.items() if not is_loader(value)})
+
+    def _add_new_members(self) -> dict[str, Stateful]:
+        """Registers the objects that the script has put into registered containers, and returns them."""
+        new: dict[str, Stateful] = {}
+        for name, container in list(self._objects.items()):
+            if isinstance(container, ContainerState):
+                members = adapt(container.members(), self._objects)
+                members = {key: each for key, each in members.items() if self._objects.get(key) is not each}
+                self._add(members, self._owners[name])
+                new |= members
+        return new
+
+    def begin_loop(self) -> None:
+        self.unregistered.begin_loop()
+        if new := self._add_new_members():
+            self.catch_up()
+            self._keep(new)
 
     def _note_registration(self, name: str, value: Stateful) -> None:
         if (adopted := self.unregistered.on_register(value)) is not None:
@@ -175,9 +198,9 @@ class TrainingState:
 
     def keep_for_later_loop(self, has_begun: bool) -> None:
         """Remembers the state. ``has_begun`` says whether the job had taken steps in that loop."""
-        self._kept = KeptState(self.model.values(), self._gpu)
-        self._kept.add({name: value for name, value in self._objects.items() if not is_loader(value)})
-        self._kept.add(self._optimizers.by_name())
+        self._kept = KeptState(self.model.values(), self._gpu, self._registered.reload)
+        self._keep(self._objects)
+        self._kept.add(self._optimizer_states.by_name())
         self._optimizer_states.has_successors = has_begun
 
     def undo_changes(self, is_final: bool = False) -> None:
@@ -206,7 +229,7 @@ class TrainingState:
     def read_saved_tensors(self) -> None:
         """Touches the tensors that a checkpoint would save of the script's objects, for an observer."""
         model = self._flat.model
-        objects = [value.state_dict() for value in self._objects.values() if not is_loader(value)]
+        objects = [state_of(value) for value in self._objects.values() if not is_loader(value)]
         states = [[*model.parameters(), *model.buffers()], self.model.extra_states(), objects]
         with contextlib.suppress(ConfigError):  # check_optimizers() explains it
             encode([states, self.unregistered.state_dict(), self._optimizer_states.collect()], "", {})
@@ -230,7 +253,16 @@ class TrainingState:
         """
         if self._random_in_loop is not None and self._is_in_loop():
             rng.set_state(self._random_in_loop, self._gpu)
+            set_states(self._registered.generators(), self._registered.loaded)
             self._random_in_loop = None
+
+    def random_state(self) -> dict[str, Any]:
+        """Returns the state of the global generators and of the registered ones."""
+        return {**rng.get_state(), "registered": states_of(self._registered.generators())}
+
+    def set_random_state(self, state: dict[str, Any]) -> None:
+        rng.set_state(state)
+        set_states(self._registered.generators(), state.get("registered", {}))
 
     def _is_in_loop(self) -> bool:
         return self._schedulers.step < self.loop_total()
@@ -313,6 +345,8 @@ class TrainingState:
 
     def _collect(self, with_parameters: bool) -> dict[str, Any]:
         self._replica.copies.stop_following()  # an evicted peer saves during the exchange
+        for name in self._add_new_members() if self.has_stepped else ():
+            self._registered.pending.pop(name, None)  # the object has been in use without it
         loaders = [name for name, value in self._objects.items() if self.epochs.owns(value)]
         names = {*self._objects, *self._registered.pending}
         if not with_parameters:  # the state is for another rank
@@ -324,6 +358,7 @@ class TrainingState:
             "foreign": sorted(self._registered.foreign),
             "of_rank": sorted(self._registered.of_rank - set(loaders)),
             "loaders": loaders,
+            "scalers": self.scalers.state_dict(),
             "schedulers": self._schedulers.state_dict(self._unmade_scheduler_calls()),
             "epochs": self.epochs.state_dict(),
             "parts": {name: part.state_dict() for name, part in self._parts.items()},
@@ -391,6 +426,10 @@ class TrainingState:
                     self._registered.pending[name] = adopted
         foreign = state["objects"] if is_foreign else state.get("foreign", ())
         self._registered.foreign = (self._registered.pending.keys() & foreign) - self._registered.of_rank
+        # Processes that now share their gradients need one scale, but may have saved different ones.
+        shares_gradients = self._comm.node or not self._comm.algorithm_mode.gossips
+        is_regrouped = source == StateSource.AVERAGED and shares_gradients
+        self.scalers.load_state_dict([] if is_regrouped else state.get("scalers", []))
         self._optimizers.stepped.clear()
         self.epochs.load_state_dict(state["epochs"], own=is_of_rank)
         # If the script has yet to end an older epoch, its end-of-epoch code would advance the new state.
@@ -535,8 +574,11 @@ class TrainingState:
             if isinstance(value, LRScheduler):
                 self._load_scheduler(name, value, compares)
                 loaded.append(value)
-            else:
+            elif self.changes.accepts:
                 self._registered.load(name, value)
+            else:
+                with self._optimizer_states.keeping_loaded_groups():
+                    self._registered.load(name, value)
         if loaded and compares:
             states = self._registered.pending.values()
             self.changes.apply(any(isinstance(state, Mapping) and "_last_lr" in state for state in states))

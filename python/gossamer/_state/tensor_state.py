@@ -21,18 +21,46 @@ class _Change(enum.IntEnum):
     NEW_TENSOR = 2
 
 
-class TensorState:
-    """Gives a tensor, or a list or dict of tensors, a state. The script may replace their entries.
+class Origins:
+    """The tensors and NumPy arrays that a container had when it was registered, by their places in it.
 
     Loading changes each entry in the way that the script did. One that the script replaces may begin with
     another type, or share the memory of the model's weights, so it must not be overwritten.
     """
 
+    def __init__(self, entries: Mapping[Any, Any]) -> None:
+        self._initial = {key: (weakref.ref(each), _memory_of(each)) for key, each in entries.items()}
+
+    def change_of(self, key: Any, entry: Any) -> _Change:
+        if key not in self._initial or self._initial[key][0]() is not entry:
+            return _Change.NEW_TENSOR
+        return _Change.IN_PLACE if self._initial[key][1] == _memory_of(entry) else _Change.NEW_DATA
+
+    def restore(self, key: Any, entry: Any, value: Any, saved_change: int) -> Any:
+        """Returns the entry with the saved value, or a new one that must take its place."""
+        change = max(saved_change, self.change_of(key, entry))
+        if not isinstance(entry, Tensor):
+            if change != _Change.IN_PLACE or entry.shape != value.shape:
+                return value
+            if entry.flags.writeable:
+                entry[...] = value
+            return entry
+        target = entry if change == _Change.IN_PLACE else torch.empty_like(entry, dtype=value.dtype)
+        with torch.no_grad():
+            assign(target, local(value))
+        if change == _Change.NEW_TENSOR:
+            return target.requires_grad_(entry.requires_grad)
+        if change == _Change.NEW_DATA:
+            entry.data = target
+        return entry
+
+
+class TensorState:
+    """Gives a tensor, or a list or dict of tensors, a state. The script may replace their entries."""
+
     def __init__(self, name: str, tensors: Any) -> None:
-        self._name, self._tensors = name, tensors
-        self._initial = {
-            key: (weakref.ref(each), _memory_of(each)) for key, each in _entries(tensors).items()
-        }
+        self._name, self.source = name, tensors
+        self._origins = Origins(_entries(tensors))
 
     @staticmethod
     def fits(value: object) -> bool:
@@ -40,35 +68,27 @@ class TensorState:
         return bool(entries) and all(isinstance(entry, Tensor) for entry in entries.values())
 
     def state_dict(self) -> dict[str, dict[Any, Any]]:
-        entries = _entries(self._tensors)
-        changes = {key: int(self._change_of(key, tensor)) for key, tensor in entries.items()}
+        entries = _entries(self.source)
+        changes = {key: int(self._origins.change_of(key, tensor)) for key, tensor in entries.items()}
         return {"tensors": entries, "changes": changes}
 
     def load_state_dict(self, state: Mapping[str, Mapping[Any, Any]]) -> None:
-        entries = _entries(self._tensors)
+        entries = _entries(self.source)
         if entries.keys() != state["tensors"].keys():
             raise ConfigError(
                 f"the saved state of '{self._name}' has other tensors than the script; create all of them "
                 "before register_state()"
             )
         for key, tensor in entries.items():
-            value, change = state["tensors"][key], max(state["changes"][key], self._change_of(key, tensor))
-            target = tensor if change == _Change.IN_PLACE else torch.empty_like(tensor, dtype=value.dtype)
-            with torch.no_grad():
-                assign(target, local(value))
-            if change == _Change.NEW_TENSOR:
-                self._tensors[key] = target.requires_grad_(tensor.requires_grad)
-            elif change == _Change.NEW_DATA:
-                tensor.data = target
-
-    def _change_of(self, key: Any, tensor: Tensor) -> _Change:
-        if key not in self._initial or self._initial[key][0]() is not tensor:
-            return _Change.NEW_TENSOR
-        return _Change.IN_PLACE if self._initial[key][1] == _memory_of(tensor) else _Change.NEW_DATA
+            restored = self._origins.restore(key, tensor, state["tensors"][key], state["changes"][key])
+            if restored is not tensor:
+                self.source[key] = restored
 
 
-def _memory_of(tensor: Tensor) -> tuple[StorageWeakRef, ...]:
-    values = local(tensor)
+def _memory_of(entry: Any) -> tuple[StorageWeakRef, ...]:
+    if not isinstance(entry, Tensor):
+        return ()
+    values = local(entry)
     return (StorageWeakRef(values.untyped_storage()),) if is_dense(values) else ()
 
 

@@ -17,6 +17,7 @@ from torch.optim.swa_utils import AveragedModel
 from .._comm.communicator import Communicator
 from .._comm.serialization import encode
 from .._comm.tensors import checksum, local
+from .._optim.held_objects import load_into, state_of
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .observed_calls import ObservedCalls
@@ -64,7 +65,7 @@ class UnregisteredObjects:
 
     def state_dict(self) -> dict[str, Any]:
         adopted = {name: value for name, value in self._adopted.items() if value not in self._covered}
-        return {**self._pending, **{name: value.state_dict() for name, value in adopted.items()}}
+        return {**self._pending, **{name: state_of(value) for name, value in adopted.items()}}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._pending = dict(state)
@@ -132,10 +133,10 @@ class UnregisteredObjects:
         name = self._name(value)
         state = self._pending.pop(name, None)
         if state is not None:
-            value.load_state_dict(state)
+            load_into(value, state)
             del self._seen[value]
         with contextlib.suppress(ConfigError):  # it would make every checkpoint fail
-            encode(value.state_dict(), name, {})
+            encode(state_of(value), name, {})
             self._adopted[name] = value
         return state is not None
 

@@ -39,7 +39,6 @@ from .._runtime.topology import Links, Neighbours, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import EpochBatches
 from .._state.loads import WeightLoadTracker
-from .._state.registered import Stateful
 from .._state.replica import ModelReplica
 from .._state.state import StatePart, TrainingState
 from .buffers import BufferSync
@@ -1096,12 +1095,7 @@ class Gossip:
 
     # Checkpoints
 
-    def register_state(
-        self,
-        *,
-        owner: str | None = None,
-        **objects: Stateful | Tensor | Sequence[Tensor] | Mapping[Any, Tensor],
-    ) -> None:
+    def register_state(self, *, owner: str | None = None, **objects: object) -> None:
         """Includes objects in checkpoints and in the state that a rejoining peer receives.
 
         If state was already loaded under an object's name, the object is restored immediately.
@@ -1109,12 +1103,14 @@ class Gossip:
 
         Args:
             owner: ``"job"`` if any peer's copy of the state will do, or ``"rank"`` if a process must never
-                load another's. By default, data loaders and other iterables belong to the rank. Modules,
-                mappings and all other objects belong to the job.
-            **objects: Objects with ``state_dict()`` and ``load_state_dict()``, such as a scheduler. A tensor,
-                or a list or dict of tensors, is restored in place.
+                load another's. By default, random generators, data loaders and other iterable objects belong
+                to the rank. Modules, lists, dicts and all other objects belong to the job.
+            **objects: Objects with ``state_dict()`` and ``load_state_dict()``, random generators of PyTorch,
+                NumPy or Python, tensors, arrays, or lists and dicts of these and of plain values. All are
+                restored in place. None is ignored.
 
         Raises:
+            TypeError: A value, such as a number, cannot be restored in place.
             ConfigError: A state dict contains an object that would need pickling, or a scheduler could not
                 follow the step of an elastic or asynchronous run.
         """

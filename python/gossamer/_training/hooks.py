@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch._C import _current_graph_task_id
 from torch._dynamo import compiled_autograd
+from torch.amp import GradScaler
 from torch.compiler import is_dynamo_compiling
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -269,11 +270,11 @@ class StepHooks:
     def end_compiled_pass(self) -> None:
         self.backward.end_compiled()
 
-    def before_scaling(self) -> None:
-        self._step.before_scaling()
+    def before_scaling(self, scaler: GradScaler) -> None:
+        self._step.before_scaling(scaler)
 
-    def before_unscaling(self) -> None:
-        self._step.before_unscaling()
+    def before_unscaling(self, scaler: GradScaler, optimizer: Optimizer) -> None:
+        self._step.before_unscaling(scaler, optimizer)
 
     def before_collective(self, name: str, group: torch.distributed.ProcessGroup, arguments: Any) -> None:
         by_optimizer = any(call.is_updating for call in self._calls)  # and not by a hook or a closure

@@ -33,22 +33,21 @@ _COLLECTIVES = (
 
 @contextlib.contextmanager
 def observe_scalers(
-    before_scaling: Callable[[], None], before_unscaling: Callable[[], None]
+    before_scaling: Callable[[GradScaler], None], before_unscaling: Callable[[GradScaler, Any], None]
 ) -> Iterator[None]:
     """Reports the calls of every GradScaler.
 
     Args:
-        before_scaling: Called before an enabled scaler scales a loss, and before it unscales.
-        before_unscaling: Called before a scaler looks for overflows.
+        before_scaling: Called before an enabled scaler scales a loss.
+        before_unscaling: Called before a scaler looks for overflows, with the optimizer.
     """
 
-    def scaling(scaler: GradScaler) -> None:
+    def scaling(scaler: GradScaler, *_: Any, **__: Any) -> None:
         if scaler.is_enabled():
-            before_scaling()
+            before_scaling(scaler)
 
-    def unscaling(scaler: GradScaler) -> None:
-        scaling(scaler)  # a CUDA graph may have scaled the loss
-        before_unscaling()
+    def unscaling(scaler: GradScaler, optimizer: Any, *_: Any, **__: Any) -> None:
+        before_unscaling(scaler, optimizer)
 
     with (
         _reporting_calls("scale", scaling),
@@ -58,14 +57,12 @@ def observe_scalers(
         yield
 
 
-def _reporting_calls(
-    name: str, report: Callable[[GradScaler], None]
-) -> contextlib.AbstractContextManager[None]:
+def _reporting_calls(name: str, report: Callable[..., None]) -> contextlib.AbstractContextManager[None]:
     original = getattr(GradScaler, name)
 
     @functools.wraps(original)
     def report_and_call(scaler: GradScaler, *args: Any, **kwargs: Any) -> Any:
-        report(scaler)
+        report(scaler, *args, **kwargs)
         return original(scaler, *args, **kwargs)
 
     return _replacing(GradScaler, name, report_and_call)

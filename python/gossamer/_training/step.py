@@ -8,6 +8,7 @@ from typing import SupportsFloat, cast
 
 import torch
 from torch import Tensor
+from torch.amp import GradScaler
 from torch.optim import Optimizer
 
 from .._checks.all_checks import Checks
@@ -169,9 +170,10 @@ class TrainingStep:
 
     # The backward pass
 
-    def before_scaling(self) -> None:
+    def before_scaling(self, scaler: GradScaler) -> None:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
+        self._saved_state.scalers.before_scaling(scaler)
 
     def begin_backward(self, first: int, is_nested: bool, is_last: bool) -> Callable[[int], None] | None:
         """A pass has accumulated its first gradient. Returns what to call with the index of each, if needed.
@@ -211,10 +213,14 @@ class TrainingStep:
         self.sync.end_backward(self.sync.pass_kind())
         self._end_overflowed_turns(indices)
 
-    def before_unscaling(self) -> None:
+    def before_unscaling(self, scaler: GradScaler, optimizer: Optimizer) -> None:
         """GradScaler is about to look for overflows. It must see them all, even if the window was short."""
+        if scaler.is_enabled():
+            self._overflows.note_scaler()  # a CUDA graph may have scaled the loss
         self.end_replays()
         self._end_short_window()
+        if scaler.is_enabled():
+            self._saved_state.scalers.before_unscaling(scaler, optimizer)
 
     def end_replays(self) -> None:
         """Does what the end of a backward pass would have done, if the script has replayed a CUDA graph.

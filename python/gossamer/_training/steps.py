@@ -160,7 +160,7 @@ class StepBoundaries:
         name = Loop(unit, int(total))
         self._iterations, self._watched = 0, name
         self._averages.stop()
-        self._state.unregistered.begin_loop()
+        self._state.begin_loop()
         if unit:
             self.loop.continue_run()
         try:

@@ -1,0 +1,129 @@
+"""Lets ``register_state()`` take lists and dicts of plain values, tensors and objects, in any nesting."""
+
+import collections
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any
+
+import numpy
+from torch import Tensor
+
+from .._optim.held_objects import is_stateful
+from .._runtime.generator_state import GeneratorState
+from .tensor_state import Origins
+
+_LISTS = list, collections.deque
+_SCALARS = {type(None), bool, int, float, str}
+
+
+class ContainerState:
+    """The values in a container, which the script may add, replace and remove.
+
+    Loading changes the container and those inside it in place. The ``members()`` are registered by
+    themselves, so they are not part of this state, and loading neither adds nor removes any.
+    """
+
+    def __init__(self, name: str, container: Any) -> None:
+        self.source, self._name = container, name
+        self._origins = Origins(dict(self._arrays()))
+
+    @staticmethod
+    def fits(value: object) -> bool:
+        """Returns whether a value can be restored in place."""
+        if isinstance(value, Mapping | tuple) and not isinstance(value, MutableMapping):
+            entries = [item for _, item in _entries(value) if item is not None]
+            return all(_is_member(item) or _is_array(item) or ContainerState.fits(item) for item in entries)
+        return isinstance(value, (MutableMapping, *_LISTS, set, numpy.ndarray))
+
+    def members(self) -> dict[str, Any]:
+        """Returns the objects and generators in the container, under names such as ``schedulers.0``."""
+        return {path: leaf for path, leaf in _leaves(self.source, self._name) if _is_member(leaf)}
+
+    def state_dict(self) -> dict[str, Any]:
+        changes = {path: int(self._origins.change_of(path, array)) for path, array in self._arrays()}
+        return {"values": _values(self.source), "changes": changes, "members": list(self.members())}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self._merge(self.source, state["values"], self._name, state)
+
+    def _arrays(self) -> Iterator[tuple[str, Any]]:
+        return ((path, leaf) for path, leaf in _leaves(self.source, self._name) if _is_array(leaf))
+
+    def _merge(self, own: Any, saved: Any, path: str, state: Mapping[str, Any]) -> Any:
+        """Returns what belongs in the place of ``own``, which is ``own`` itself where possible."""
+        if _is_member(own) or (saved is None and path in state["members"]):
+            return own
+        if _is_array(own) and _is_array(saved) and isinstance(own, Tensor) == isinstance(saved, Tensor):
+            return self._origins.restore(path, own, saved, state["changes"][path])
+        if isinstance(own, set) and isinstance(saved, set):
+            own.intersection_update(saved)
+            own.update(saved)
+            return own
+        are_mappings = isinstance(own, Mapping) and isinstance(saved, Mapping)
+        if not (are_mappings or (isinstance(own, (tuple, *_LISTS)) and isinstance(saved, list | tuple))):
+            return saved
+
+        old = dict(_entries(own))
+        merged = {
+            key: self._merge(old[key], item, f"{path}.{key}", state) if key in old else item
+            for key, item in _entries(saved)
+            if key in old or item is not None or f"{path}.{key}" not in state["members"]
+        }
+        merged |= {key: item for key, item in old.items() if key not in merged and _has_members(item)}
+        return _refill(own, merged)
+
+
+def _refill(container: Any, entries: dict[Any, Any]) -> Any:
+    """Returns a container with these entries, which is a new one only if it is immutable."""
+    if isinstance(container, MutableMapping):
+        container.clear()
+        for key, item in entries.items():  # Counter.update() would add them
+            container[key] = item
+        return container
+    if isinstance(container, Mapping):
+        return entries
+    items = [entries[index] for index in sorted(entries)]
+    if isinstance(container, tuple):
+        return getattr(container, "_make", tuple)(items)
+    container.clear()
+    container.extend(items)
+    return container
+
+
+def _is_member(value: object) -> bool:
+    return type(value) not in _SCALARS and (is_stateful(value) or GeneratorState.fits(value))
+
+
+def _has_members(value: object) -> bool:
+    return any(_is_member(leaf) for _, leaf in _leaves(value, ""))
+
+
+def _is_array(value: object) -> bool:
+    return isinstance(value, Tensor | numpy.ndarray)
+
+
+def _is_container(value: object) -> bool:
+    return isinstance(value, (Mapping, tuple, *_LISTS)) and not is_stateful(value)
+
+
+def _entries(container: Any) -> Iterator[tuple[Any, Any]]:
+    return iter(container.items()) if isinstance(container, Mapping) else enumerate(container)
+
+
+def _leaves(value: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yields what is neither a container nor a scalar."""
+    if not _is_container(value):
+        yield path, value
+        return
+    for key, item in _entries(value):
+        if type(item) not in _SCALARS:
+            yield from _leaves(item, f"{path}.{key}")
+
+
+def _values(value: Any) -> Any:
+    """Copies the containers, with None in the place of each member."""
+    if not _is_container(value):
+        return None if _is_member(value) else value
+    if isinstance(value, Mapping):
+        items = {key: _values(item) for key, item in value.items()}
+        return collections.Counter(items) if isinstance(value, collections.Counter) else items
+    return (tuple if isinstance(value, tuple) else list)(map(_values, value))

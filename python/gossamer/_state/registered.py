@@ -79,7 +79,7 @@ class RegisteredObjects:
         self._reloaders = {
             id(value): self._reloaders.get(id(value)) or Reloader(value)
             for value in self._objects.values()
-            if not (isinstance(value, ADAPTERS) or is_loader(value))
+            if Reloader.is_needed(value) and not (isinstance(value, ADAPTERS) or is_loader(value))
         }
 
     def set_owner(self, name: str, is_of_rank: bool) -> None:

@@ -12,12 +12,13 @@ import types
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
+import numpy
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils._pytree import tree_leaves
 
-from .._comm.serialization import encode
+from .._comm.serialization import PackedTensor, encode
 from .._comm.tensors import as_bytes
 from .._optim.held_objects import state_of
 from .._runtime.errors import ConfigError
@@ -46,12 +47,19 @@ class Reloader:
         self._initial = {path: counter.value for path, counter in self._counters().items()}
         self._loaded: set[_Path] = set()  # the attributes that loading is known to change
 
+    @staticmethod
+    def is_needed(owner: Any) -> bool:
+        """PyTorch's own classes replace their state."""
+        return not (getattr(owner.load_state_dict, "__module__", None) or "").startswith("torch.")
+
     def load(self, state: Any, load: Callable[[Any], None]) -> None:
         """Passes ``state`` to ``load``, which calls the owner's ``load_state_dict()``."""
-        self._reset()
+        if self._loaded:
+            state = _copy_counters(state)  # they may be the owner's own
+            self._reset()
         before = self._counters()
         moved = {path for path in before.keys() & self._initial if _differ(before[path], self._initial[path])}
-        spare = _copy_containers(state) if moved else None  # load_state_dict() may take its argument apart
+        spare = _copy_counters(state) if moved else None  # load_state_dict() may take its argument apart
         load(state)
         after = self._counters()
         changed = {path for path in before.keys() & after if _differ(after[path], before[path].value)}
@@ -81,9 +89,8 @@ def _counters_in(parent: Any, path: _Path, seen: set[int]) -> Iterator[tuple[_Pa
     for key, value in list(parent.items() if isinstance(parent, dict) else enumerate(parent)):
         if _is_number(value) or value is None or _is_list_of_numbers(value):
             yield (*path, key), _Counter(parent, copy.copy(value))
-        elif isinstance(value, Tensor):
-            if type(value) is Tensor and value.dim() == 0 and not value.is_meta:
-                yield (*path, key), _Counter(parent, value.detach().clone())
+        elif _is_scalar(value):
+            yield (*path, key), _Counter(parent, value.detach().clone())
         elif len(path) < _MAX_DEPTH and id(value) not in seen and (inner := _inside(value)):
             seen.add(id(value))
             yield from _counters_in(inner, (*path, key), seen)
@@ -91,7 +98,7 @@ def _counters_in(parent: Any, path: _Path, seen: set[int]) -> Iterator[tuple[_Pa
 
 def _inside(value: Any) -> Any:
     """Returns the entries or attributes of a part of an object. Models and optimizers load by themselves."""
-    if isinstance(value, nn.Module | Optimizer | type | types.ModuleType):
+    if isinstance(value, Tensor | nn.Module | Optimizer | type | types.ModuleType):
         return None
     if isinstance(value, dict | list):
         is_group = isinstance(value, dict) and "params" in value  # of an optimizer
@@ -101,6 +108,10 @@ def _inside(value: Any) -> Any:
 
 def _is_number(value: object) -> bool:
     return isinstance(value, numbers.Number)
+
+
+def _is_scalar(value: Any) -> bool:
+    return type(value) is Tensor and value.dim() == 0 and not value.is_meta
 
 
 def _is_list_of_numbers(value: object) -> bool:
@@ -113,9 +124,12 @@ def _differ(counter: _Counter, value: Any) -> bool:
     return type(counter.value) is not type(value) or bool(counter.value != value)
 
 
-def _copy_containers(state: Any) -> Any:
-    tensors = {id(leaf): leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)}
-    return copy.deepcopy(state, tensors)
+def _copy_counters(state: Any) -> Any:
+    """Copies a state apart from its large tensors and arrays."""
+    arrays = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor | numpy.ndarray | PackedTensor)]
+    return copy.deepcopy(
+        state, {id(each): each.detach().clone() if _is_scalar(each) else each for each in arrays}
+    )
 
 
 def is_same_state(state: Any, other: Any) -> bool:

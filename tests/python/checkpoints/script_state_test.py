@@ -329,11 +329,10 @@ class Advancing:
     """Loads a state by repeating its steps, which is right only for a new object."""
 
     def __init__(self, optimizer):
-        self.optimizer, self.count, self.highest = optimizer, 0, []
+        self.optimizer, self.count = optimizer, 0
 
     def step(self):
         self.count += 1
-        self.highest.append(self.count)
         self.optimizer.param_groups[0]["lr"] *= 0.9
 
     def state_dict(self):
@@ -362,6 +361,30 @@ def test_object_that_loads_by_advancing_does_so_once(between):
         return schedule.count, optimizer.param_groups[0]["lr"]
 
     check_resumes(script, 4, 7)
+
+
+@pytest.mark.parametrize("method", ["add_", "copy_"])
+def test_count_may_be_a_tensor_that_is_also_in_the_state_dict(method):
+    class Counter:
+        def __init__(self):
+            self.count = torch.tensor(0)
+
+        def state_dict(self):
+            return {"count": self.count}
+
+        def load_state_dict(self, state):
+            getattr(self.count, method)(state["count"])
+
+    def script(job):
+        job.join(counter=(counter := Counter()))
+        for total in 3, 8:
+            for _ in job.steps(total):
+                job.step()
+                counter.count += 1
+            counter.count += 100
+        return counter.count.item()
+
+    assert check_resumes(script, 5) == [208, 208]
 
 
 def test_peer_that_rejoins_does_not_add_the_count_of_another_to_its_own():

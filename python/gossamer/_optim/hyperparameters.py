@@ -27,10 +27,10 @@ def hyperparameters(owner: Any) -> dict[str, str]:
     """
     if isinstance(owner, Optimizer):
         return _of_optimizer(owner)
-    return _of_scheduler(owner, held_schedulers(owner) if isinstance(owner, LRScheduler) else [], [owner])
+    return _of_scheduler(owner, held_schedulers(owner) if isinstance(owner, LRScheduler) else [])
 
 
-def _of_scheduler(owner: Any, held: list[LRScheduler], seen: list[Any]) -> dict[str, str]:
+def _of_scheduler(owner: Any, held: list[LRScheduler]) -> dict[str, str]:
     values = {}
     if isinstance(owner, LRScheduler):
         for name in argument_names(owner):
@@ -41,11 +41,8 @@ def _of_scheduler(owner: Any, held: list[LRScheduler], seen: list[Any]) -> dict[
     parts = list(getattr(owner, "_schedulers", []))
     if hasattr(owner, "scheduler"):
         parts.append(owner.scheduler)
-    for part in [*parts, *held]:
-        if part in seen:
-            continue
-        seen.append(part)
-        for name, text in _of_scheduler(part, [], seen).items():
+    for part in [*parts, *(each for each in held if each not in parts)]:
+        for name, text in _of_scheduler(part, []).items():
             key = f"{type(part).__name__}.{name}"
             if values.get(key):  # several parts have the same class
                 text = f"{values[key]}, {text}"

@@ -7,9 +7,8 @@ from .._optim.held_objects import is_stateful
 from .._runtime.generator_state import GeneratorState
 from .container_state import ContainerState
 from .rank_state import is_loader
-from .tensor_state import TensorState
 
-ADAPTERS = ContainerState, GeneratorState, TensorState
+ADAPTERS = ContainerState, GeneratorState
 
 
 def adapt(values: Mapping[str, Any], registered: Mapping[str, Any]) -> dict[str, Any]:
@@ -45,8 +44,6 @@ def _adapt(name: str, value: Any) -> Any:
         return value
     if GeneratorState.fits(value):
         return GeneratorState(value)
-    if TensorState.fits(value):
-        return TensorState(name, value)
     if ContainerState.fits(value):
         return ContainerState(name, value)
     raise TypeError(

@@ -8,8 +8,9 @@ import numpy
 from torch import Tensor
 
 from .._optim.held_objects import is_stateful
+from .._runtime.errors import ConfigError
 from .._runtime.generator_state import GeneratorState
-from .tensor_state import Origins
+from .tensor_state import Origins, TensorState
 
 _LISTS = list, collections.deque
 _SCALARS = {type(None), bool, int, float, str}
@@ -19,12 +20,15 @@ class ContainerState:
     """The values in a container, which the script may add, replace and remove.
 
     Loading changes the container and those inside it in place. The ``members()`` are registered by
-    themselves, so they are not part of this state, and loading neither adds nor removes any.
+    themselves, so they are not part of this state, and loading neither adds nor removes any. A dict keeps
+    the keys that a script has gained since it was saved.
     """
 
     def __init__(self, name: str, container: Any) -> None:
         self.source, self._name = container, name
         self._origins = Origins(dict(self._arrays()))
+        self._first_keys = list(container) if isinstance(container, Mapping) else []
+        self._tensors = TensorState(name, container) if TensorState.fits(container) else None
 
     @staticmethod
     def fits(value: object) -> bool:
@@ -32,18 +36,39 @@ class ContainerState:
         if isinstance(value, Mapping | tuple) and not isinstance(value, MutableMapping):
             entries = [item for _, item in _entries(value) if item is not None]
             return all(_is_member(item) or _is_array(item) or ContainerState.fits(item) for item in entries)
-        return isinstance(value, (MutableMapping, *_LISTS, set, numpy.ndarray))
+        return isinstance(value, (MutableMapping, *_LISTS, set)) or _is_array(value)
 
     def members(self) -> dict[str, Any]:
         """Returns the objects and generators in the container, under names such as ``schedulers.0``."""
         return {path: leaf for path, leaf in _leaves(self.source, self._name) if _is_member(leaf)}
 
     def state_dict(self) -> dict[str, Any]:
+        if self._tensors and self._tensors.still_fits:
+            return self._tensors.state_dict()
         changes = {path: int(self._origins.change_of(path, array)) for path, array in self._arrays()}
-        return {"values": _values(self.source), "changes": changes, "members": list(self.members())}
+        return {
+            "values": _values(self.source),
+            "changes": changes,
+            "members": list(self.members()),
+            "first_keys": self._first_keys,
+        }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        if self._tensors and "tensors" in state:
+            self._tensors.load_state_dict(state)
+            return
+        if "values" not in state or _form_of(state["values"]) != _form_of(self.source):
+            raise ConfigError(
+                f"the saved state of '{self._name}' has another type or shape than in the script; register "
+                "the same value as the run that saved it, or use another name"
+            )
+        gained = (
+            set(self._first_keys).difference(state["first_keys"], state["values"]) if self._first_keys else ()
+        )
+        kept = {key: self.source[key] for key in gained if key in self.source}
         self._merge(self.source, state["values"], self._name, state)
+        for key, value in kept.items():
+            self.source[key] = value
 
     def _arrays(self) -> Iterator[tuple[str, Any]]:
         return ((path, leaf) for path, leaf in _leaves(self.source, self._name) if _is_array(leaf))
@@ -87,6 +112,12 @@ def _refill(container: Any, entries: dict[Any, Any]) -> Any:
     container.clear()
     container.extend(items)
     return container
+
+
+def _form_of(value: Any) -> Any:
+    if _is_array(value):
+        return tuple(value.shape)
+    return next((kind for kind in (Mapping, set, (tuple, *_LISTS)) if isinstance(value, kind)), None)
 
 
 def _is_member(value: object) -> bool:

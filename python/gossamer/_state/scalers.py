@@ -35,7 +35,7 @@ class Scalers:
     def state_dict(self) -> list[Mapping[str, Any]]:
         entries: list[Mapping[str, Any]] = []
         for scaler in dict.fromkeys(self._scalers.values()):
-            if not any(scaler is value for value in self._registered):
+            if scaler.is_enabled() and not any(scaler is value for value in self._registered):
                 keys = [key for key, other in self._scalers.items() if other is scaler]
                 state = scaler.state_dict()
                 entries.append(

@@ -59,21 +59,26 @@ class TensorState:
     """Gives a tensor, or a list or dict of tensors, a state. The script may replace their entries."""
 
     def __init__(self, name: str, tensors: Any) -> None:
-        self._name, self.source = name, tensors
-        self._origins = Origins(_entries(tensors))
+        self._name, self._tensors = name, tensors
+        self._origins, self._keys = Origins(_entries(tensors)), set(_entries(tensors))
 
     @staticmethod
     def fits(value: object) -> bool:
         entries = {} if hasattr(value, "state_dict") else _entries(value)
         return bool(entries) and all(isinstance(entry, Tensor) for entry in entries.values())
 
+    @property
+    def still_fits(self) -> bool:
+        """Whether the script has at most replaced tensors with others."""
+        return self.fits(self._tensors) and _entries(self._tensors).keys() == self._keys
+
     def state_dict(self) -> dict[str, dict[Any, Any]]:
-        entries = _entries(self.source)
+        entries = _entries(self._tensors)
         changes = {key: int(self._origins.change_of(key, tensor)) for key, tensor in entries.items()}
         return {"tensors": entries, "changes": changes}
 
     def load_state_dict(self, state: Mapping[str, Mapping[Any, Any]]) -> None:
-        entries = _entries(self.source)
+        entries = _entries(self._tensors)
         if entries.keys() != state["tensors"].keys():
             raise ConfigError(
                 f"the saved state of '{self._name}' has other tensors than the script; create all of them "
@@ -82,7 +87,7 @@ class TensorState:
         for key, tensor in entries.items():
             restored = self._origins.restore(key, tensor, state["tensors"][key], state["changes"][key])
             if restored is not tensor:
-                self.source[key] = restored
+                self._tensors[key] = restored
 
 
 def _memory_of(entry: Any) -> tuple[StorageWeakRef, ...]:

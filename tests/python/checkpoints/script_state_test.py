@@ -204,6 +204,34 @@ def test_containers_are_restored_in_place(stop):
     check_resumes(script, stop)
 
 
+def test_container_of_tensors_may_gain_other_values():
+    def script(job):
+        best, recent = {"loss": torch.tensor(math.inf)}, [torch.zeros(2)]
+        job.join(best=best, recent=recent)
+        for step in job.steps(6):
+            job.step()
+            recent.append(recent[-1] + 1)
+            if step == 1:
+                best.update(loss=0.5, step=step)
+        return best, torch.stack(recent).tolist()
+
+    assert check_resumes(script, 3)[0][0] == {"loss": 0.5, "step": 1}
+
+
+def test_edited_script_may_add_a_key_but_not_change_the_type():
+    def script(progress, job):
+        job.join(progress=(progress := copy.copy(progress)))
+        for _ in job.steps(4):
+            job.step()
+            progress["steps"] += 1
+        return progress
+
+    run(functools.partial(script, {"steps": 0}), "out", 1)
+    with raises("'progress' has another type"):
+        run(functools.partial(script, [0]), "out")
+    assert run(functools.partial(script, {"steps": 0, "best": 7}), "out")[0][0] == {"steps": 4, "best": 7}
+
+
 def test_list_may_gain_objects_between_loops():
     def script(job):
         heads = []

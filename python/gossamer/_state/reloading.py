@@ -10,7 +10,7 @@ import copy
 import numbers
 import types
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeGuard
 
 import numpy
 import torch
@@ -110,7 +110,7 @@ def _is_number(value: object) -> bool:
     return isinstance(value, numbers.Number)
 
 
-def _is_scalar(value: Any) -> bool:
+def _is_scalar(value: object) -> TypeGuard[Tensor]:
     return type(value) is Tensor and value.dim() == 0 and not value.is_meta
 
 

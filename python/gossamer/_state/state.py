@@ -130,9 +130,13 @@ class TrainingState:
         if owner not in (None, "job", "rank"):
             raise ConfigError(f"owner must be 'job' or 'rank', got {owner!r}")
         objects = adapt(objects, self._objects)
+        new = self._new_among(objects)
         self._add(objects, owner)
         self.catch_up()
-        self._keep(objects)
+        self._keep(new)  # the code between loops may have changed the others
+
+    def _new_among(self, objects: Mapping[str, Stateful]) -> dict[str, Stateful]:
+        return {name: value for name, value in objects.items() if self._objects.get(name) is not value}
 
     def _add(self, objects: Mapping[str, Stateful], owner: str | None) -> None:
         for name, value in objects.items():
@@ -153,8 +157,7 @@ class TrainingState:
         new: dict[str, Stateful] = {}
         for name, container in list(self._objects.items()):
             if isinstance(container, ContainerState):
-                members = adapt(container.members(), self._objects)
-                members = {key: each for key, each in members.items() if self._objects.get(key) is not each}
+                members = self._new_among(adapt(container.members(), self._objects))
                 self._add(members, self._owners[name])
                 new |= members
         return new

@@ -371,7 +371,7 @@ class Advancing:
             self.step()
 
 
-@pytest.mark.parametrize("between", ["nothing", "step", "reset", "save"])
+@pytest.mark.parametrize("between", ["nothing", "step", "reset", "save", "register"])
 def test_object_that_loads_by_advancing_does_so_once(between):
     def script(job):
         schedule = Advancing(optimizer := job.sgd())
@@ -384,6 +384,9 @@ def test_object_that_loads_by_advancing_does_so_once(between):
                 schedule.step()
             elif between == "reset" and total < 10:
                 schedule.count = 0
+            elif between == "register":
+                schedule.step()
+                gossip.register_state(schedule=schedule)
             elif between == "save":
                 gossip.save(job.directory)
         return schedule.count, optimizer.param_groups[0]["lr"]

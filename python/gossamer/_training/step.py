@@ -16,7 +16,7 @@ from .._checks.privacy import reject_shared_norm, require_local_gradients
 from .._comm.communicator import Communicator
 from .._comm.gpu_memory import reserve_optimizer_state
 from .._comm.measures import are_finite
-from .._comm.tensors import stored_values
+from .._comm.tensors import is_capturing, stored_values
 from .._core import Reporter
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
@@ -173,7 +173,8 @@ class TrainingStep:
     def before_scaling(self, scaler: GradScaler) -> None:
         """GradScaler is about to scale a loss, so it may skip an optimizer from now on."""
         self._overflows.note_scaler()
-        self._saved_state.scalers.before_scaling(scaler)
+        if not is_capturing(self._comm.flat.device):  # every replay would load the saved scale again
+            self._saved_state.scalers.before_scaling(scaler)
 
     def begin_backward(self, first: int, is_nested: bool, is_last: bool) -> Callable[[int], None] | None:
         """A pass has accumulated its first gradient. Returns what to call with the index of each, if needed.

@@ -21,7 +21,7 @@ from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
-from .._comm.tensors import is_capturing
+from .._comm.tensors import is_capturing, is_sharded
 from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_hooked_wrapper
@@ -58,6 +58,10 @@ class _ShardHooks(collections.OrderedDict[int, Any]):
         return parameter.grad is not None
 
 
+def _is_offloaded(parameter: Any) -> bool:
+    return is_sharded(parameter) and parameter.device_mesh.device_type != parameter.device.type
+
+
 class BackwardHooks:
     """Reports the beginning and end of each backward pass, and its gradients only if the step needs them.
 
@@ -86,7 +90,7 @@ class BackwardHooks:
         self._deferred: list[RemovableHandle] = []  # hooks that defer the end to an outer pass
         cleanup.callback(self._remove_deferred)
         for index, parameter in enumerate(flat.parameters):
-            if flat.sharded and not parameter._post_accumulate_grad_hooks:
+            if _is_offloaded(parameter) and not parameter._post_accumulate_grad_hooks:
                 parameter._post_accumulate_grad_hooks = _ShardHooks(parameter, step)
             hook = functools.partial(self._accumulated, index)
             cleanup.enter_context(parameter.register_post_accumulate_grad_hook(hook))

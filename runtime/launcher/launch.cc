@@ -709,7 +709,10 @@ void Launcher::handle_failure(std::size_t index, Child& child) {
   if (policy_.elastic && (kill_at_ || stop_at_ || finished_ || (program_error && exporting_))) return;
   const bool stops_job = has_stopped_on_request(child.status) && std::ranges::none_of(children_, is_in_run);
   if (policy_.elastic && !is_fatal(child.status) && !stops_job) return continue_without(index, child);
-  if (exporting_ && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
+  // The other peers can write the final model, but cannot make up for what a program does afterwards.
+  const bool in_own_code =
+      options_.user_program && (child.state == PeerState::left || child.state == PeerState::completed);
+  if (exporting_ && !in_own_code && !kill_at_ && (child.status.signal != 0 || is_lost(index))) {
     lost_in_export_.push_back(index);
     return print(fmt::format("gossamer: {} after the last step; waiting for the other peers' results\n",
                              describe(index, child.status)));

@@ -33,11 +33,12 @@ enum class PeerState : std::uint8_t {
   missed_run,  // the run has finished without it, so an error of the process that it replaces still counts
   saved,       // it has stopped on request, and its checkpoint is committed
   stranded,    // no member is left, and it cannot form the run again, but a restarted job will need it
-  completed,   // it has been asked to stop, but has finished the run in the meantime
+  completed,   // like `left`, but it had been asked to stop before
   member,      // it has entered the run, at the start or later
+  left,        // it has finished the run, and now runs only the program's own code
 };
 
-inline constexpr PeerState kLastPeerState = PeerState::member;
+inline constexpr PeerState kLastPeerState = PeerState::left;
 
 struct PeerReport {
   PeerState state = PeerState::starting;

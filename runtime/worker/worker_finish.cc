@@ -151,7 +151,7 @@ Result<> Worker::leave_unchanged() {
 Result<> Worker::leave_finished() {
   GOSSAMER_TRY(finalizer_->leave());
   loops_->record_finished();
-  if (life_->stop_requested()) report_to_launcher(PeerState::completed);
+  report_to_launcher(life_->stop_requested() ? PeerState::completed : PeerState::left);
   return {};
 }
 

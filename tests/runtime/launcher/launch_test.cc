@@ -608,6 +608,15 @@ TEST_F(Launch, SignalFailsAJobOnlyIfItsRunIsIncomplete) {
   }
 }
 
+TEST_F(Launch, KilledProgramFailsTheJobOnlyInItsOwnCode) {
+  for (const auto& [state, code] : {std::pair(PeerState::exporting, 0), {PeerState::left, 5}}) {
+    LaunchOptions options = shells(
+        {reports(PeerState::exporting, 0) + "exit 0", "sleep 0.2; " + reports(state, 1) + "kill -9 $$"});
+    options.user_program = true;
+    EXPECT_EQ(launch(options, clock_).value().exit_code, code);
+  }
+}
+
 TEST_F(Launch, SiteReportsCheckpointDespiteTheExitCodeOfAWrapper) {
   LaunchOptions options = shells({reports(PeerState::saved, 0) + "exit 1"});
   options.whole_machine = options.user_program = true;

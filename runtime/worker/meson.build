@@ -9,6 +9,7 @@ worker_sources = files(
   'averaging/model_export.cc',
   'averaging/pruned_weights.cc',
   'jobs/host_discovery.cc',
+  'jobs/job_directories.cc',
   'jobs/script.cc',
   'leaving/departure.cc',
   'leaving/emergency_exit.cc',

@@ -209,7 +209,9 @@ def make_options(
         )
     host = WorkerHandle.simulated or WorkerHandle.launched
     if host:
-        config, out, force, settings = host.override(config, out, force, settings)
+        config, directory, force, settings = host.override(config, out, force, settings)
+        if not os.environ.get("GOSSAMER_OUT"):  # that replaces the directory, and `out` then names the job
+            out = directory
     if not WorkerHandle.simulated and not isinstance(sys.excepthook, _ExceptHook):
         sys.excepthook = _ExceptHook()
     topology = settings["topology"]

@@ -3,9 +3,9 @@
 #include <fmt/format.h>
 #include <fmt/ranges.h>
 
-#include <atomic>
 #include <charconv>
 #include <filesystem>
+#include <mutex>
 
 #include "base/environment.h"
 #include "base/file.h"
@@ -22,7 +22,7 @@
 #include "runtime/monitoring/dashboard/watch.h"
 #include "runtime/monitoring/metrics/incidents.h"
 #include "runtime/monitoring/metrics/jsonl.h"
-#include "runtime/storage/identity.h"
+#include "runtime/worker/jobs/job_directories.h"
 
 namespace gossamer {
 namespace {
@@ -71,10 +71,6 @@ std::vector<ConfigField> consistency_fields(const ScriptOptions& options, const 
 
 namespace fs = std::filesystem;
 
-bool has_member_files(const fs::path& root) {
-  return has_run_id(root) || !list_checkpoints(root).manifests.empty();
-}
-
 // A host that did not have rank 0 in the previous job has only a checkpoint directory.
 bool has_unfinished_run(const fs::path& directory) {
   std::error_code ignored;
@@ -82,8 +78,22 @@ bool has_unfinished_run(const fs::path& directory) {
   const bool has_metrics = fs::exists(directory / record_file_name(0), ignored) ||
                            fs::exists(attempt_directory(directory, 1), ignored);
   return (has_metrics && fs::exists(directory / kRunConfig, ignored) && has_held_run(directory)) ||
-         has_member_files(directory) ||
-         std::ranges::any_of(fs::directory_iterator(directory, ignored), has_member_files);
+         has_saved_state(directory);
+}
+
+JobDirectories job_directories;    // of this process
+std::mutex job_directories_mutex;  // a program may run its peers in threads
+
+template <class Function>
+auto with_job_directories(const Function& function) {
+  const std::scoped_lock lock(job_directories_mutex);
+  return function(job_directories);
+}
+
+// Does nothing unless the launcher has assigned a directory.
+Result<> take_directory(const JobDirectories::Job& job, const std::string& directory, bool replaces) {
+  if (job.assigned.empty() || directory.empty()) return {};
+  return with_job_directories([&](JobDirectories& all) { return all.take(job, directory, replaces); });
 }
 
 // Moves the metrics, incidents and report to a new subdirectory, so that a job can continue in `directory`.
@@ -284,11 +294,17 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   }
 
   // A script that joins several times gets a separate output directory each time.
-  static std::atomic<int> joins = 0;
-  const int number = ++joins;
+  const std::string assigned(value_of(environment, "GOSSAMER_OUT"));
+  const JobDirectories::Job job = with_job_directories([&](JobDirectories& all) {
+    return all.add(assigned, script.host ? "" : options.output_dir.value_or(""));
+  });
+  // The disks of the hosts may differ, so the peers compare this, and normally take the root's `found`.
   std::optional<std::string> output_dir = options.output_dir;
-  if (const std::string assigned(value_of(environment, "GOSSAMER_OUT")); !assigned.empty())
-    output_dir = number == 1 ? assigned : fmt::format("{}-{}", assigned, number);
+  Result<std::string> found = output_dir.value_or("");
+  if (!assigned.empty()) {
+    output_dir = job.number == 1 ? assigned : fmt::format("{}-{}", assigned, job.number);
+    found = with_job_directories([&](JobDirectories& all) { return all.find(job); });
+  }
   // A launcher identifies its processes, but those of an elastic job may be replaced by hand.
   const auto launched = detect_launch_info({}, environment, {.alone = true});
   if (environment.contains(kInvitedVariable))
@@ -296,6 +312,10 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
   else if (!script.host &&
            (config.membership.mode == MembershipMode::elastic || !launched || launched->launch.empty()))
     identify_by_directory(options, output_dir.value_or(""), environment, worker);
+  if (worker.reporter.own_out) {
+    GOSSAMER_TRY(found);
+    worker.reporter.own_out = *found;
+  }
   const std::string_view force = value_of(environment, "GOSSAMER_FORCE");
   if (!force.empty() && force != "0" && force != "1")
     return fail(Errc::invalid_argument, fmt::format("GOSSAMER_FORCE is '{}'; set it to 0 or 1", force));
@@ -307,9 +327,17 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     if (!script.host) worker.reporter.observe = dashboard_observers(config.report.watch, *script.log);
     if (!script.host && script.log->enabled(LogLevel::info)) worker.reporter.output = ProgressOutput::shared;
     if (output_dir)
-      worker.choose_output_dir = [&script, output_dir, force = worker.overwrite,
-                                  is_resumed = options.continues, job = RestartableJob(environment, number)] {
-        return create_script_output(script, *output_dir, force, is_resumed, job);
+      worker.choose_output_dir =
+          [&script, found, job, force = worker.overwrite, is_resumed = options.continues,
+           restartable = RestartableJob(environment, job.number)]() -> Result<std::string> {
+        GOSSAMER_TRY(found);
+        GOSSAMER_TRY_ASSIGN(std::string directory,
+                            create_script_output(script, *found, force, is_resumed, restartable));
+        GOSSAMER_TRY(take_directory(job, directory, /*replaces=*/true));
+        if (job.number == 1 && !job.assigned.empty() && directory != job.assigned)
+          script.log->warn("the job with out='{}' uses {}, because {} belongs to another `out`", job.label,
+                           directory, job.assigned);
+        return directory;
       };
   }
 
@@ -326,7 +354,13 @@ Result<> join_script(ScriptWorker& script, const ScriptOptions& options, Layout 
     if (group.root() != 0 && group.rank() == group.aggregator()) warn_about_unused_settings(script);
   }
   if (status && output_dir == "")
-    status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, number));
+    status = mark_default_directory(script.worker->output_dir(), RestartableJob(environment, job.number));
+  if (status) {
+    const std::string& directory = script.worker->output_dir();
+    std::error_code ignored;
+    const bool shares_disk_with_root = fs::exists(fs::path(directory) / kRunConfig, ignored);
+    status = take_directory(job, directory, /*replaces=*/!shares_disk_with_root);
+  }
   if (!status) script.worker->abort(status.error());
   return script.log->peer_names().apply(std::move(status));
 }

@@ -106,6 +106,18 @@ void bind_resuming(nb::class_<PythonCheckpointer>& type) {
       "name"_a, "Returns a copy of a saved tensor. Call it from ``StateProvider.import_state()``.");
 }
 
+void bind_probation(nb::class_<PythonCheckpointer>& type) {
+  type.def(
+      "begin_probation", [](PythonCheckpointer& self) { self.checkpoints().begin_probation(); },
+      "Keeps the checkpoint from which this job has resumed, until ``end_probation()``.");
+  type.def(
+      "end_probation", [](PythonCheckpointer& self) { self.checkpoints().end_probation(); },
+      "Declares that this process has passed the checks of a resumed job.");
+  type.def(
+      "refuse_resume", [](PythonCheckpointer& self) { self.checkpoints().refuse_resume(); },
+      "During a probation: makes the next job ignore the checkpoints of this one.");
+}
+
 void bind_loop_totals(nb::class_<PythonCheckpointer>& type) {
   type.def(
       "continues_loop", blocking(&TrainingLoops::continues), "completed"_a, "total"_a, "unit"_a,
@@ -178,6 +190,7 @@ void bind_checkpointer(nb::module_& module) {
                                                    "Saves and restores the state of this process.");
   bind_saving(type);
   bind_resuming(type);
+  bind_probation(type);
   bind_loop_totals(type);
   bind_custom_formats(type);
   bind_clean_exits(module);

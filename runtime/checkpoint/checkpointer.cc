@@ -191,6 +191,29 @@ Result<> Checkpointer::compare_start_steps(std::uint64_t step) {
   return {};
 }
 
+void Checkpointer::begin_probation() {
+  if (directory_.path().empty()) return;
+  std::error_code ignored;  // the script may change its working directory
+  probation_.emplace(std::filesystem::absolute(directory_.path(), ignored).string(),
+                     ProbationSteps{.job = job_name(saver_.describe_run()), .after = progress_.step()},
+                     identity_.process_number());
+  if (const Result<> begun = probation_->begin(); !begun)
+    env_.log.warn("the checkpoint at step {} may be removed before the job has been checked: {}",
+                  progress_.step(), begun.error().message);
+}
+
+void Checkpointer::refuse_resume() {
+  if (!probation_) return;
+  // The other members of an elastic run are refused at about the same step, or else train on.
+  constexpr std::uint64_t kStepsApartMax = 16;
+  const std::uint64_t last_step = env_.elastic() ? progress_.step() + kStepsApartMax : UINT64_MAX;
+  if (const Result<> refused = probation_->refuse(last_step); !refused)
+    env_.log.warn("remove the checkpoints after step {} before the job starts again: {}",
+                  probation_->resumed_step(), refused.error().message);
+  else if (connection_.is_root() && progress_.step() > probation_->resumed_step())
+    env_.log.warn("the next start continues from step {} again", probation_->resumed_step());
+}
+
 Result<bool> Checkpointer::agree_to_stop() {
   if (life_.stop_requested()) saver_.coordinator().propose_stop();
   return saver_.coordinator().agree_to_stop();

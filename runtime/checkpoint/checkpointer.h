@@ -44,6 +44,7 @@
 
 #include <cstdint>
 #include <functional>
+#include <optional>
 #include <string>
 
 #include "runtime/checkpoint/committer.h"
@@ -51,6 +52,7 @@
 #include "runtime/coordination/stop_state.h"
 #include "runtime/coordination/worker_env.h"
 #include "runtime/state/training_state.h"
+#include "runtime/storage/probation.h"
 
 namespace gossamer {
 
@@ -154,6 +156,14 @@ class Checkpointer {
   // that step.
   bool is_at_resumed_step() const;
 
+  // For a program that checks a resumed job during its steps; see storage/probation.h. None is collective.
+
+  // Call before the first step. Keeps the newest checkpoint in the claimed directory until end_probation().
+  void begin_probation();
+  void end_probation() { probation_.reset(); }
+  // Makes the next job ignore what this one has saved. Does nothing unless this process is on probation.
+  void refuse_resume();
+
   // For programs and frameworks that have their own checkpoint format.
 
   // Declares that the program writes the checkpoint of a stop. Call it before agree_to_stop().
@@ -205,6 +215,7 @@ class Checkpointer {
   CheckpointSaver& saver_;
   CheckpointLoader& loader_;
   Recovery& recovery_;
+  std::optional<Probation> probation_;
 };
 
 }  // namespace gossamer

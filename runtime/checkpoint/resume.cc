@@ -16,6 +16,7 @@
 #include "kernels/device/convert_kernels.h"
 #include "runtime/checkpoint/checkpoint.pb.h"
 #include "runtime/session/exchange/script_messages.h"
+#include "runtime/storage/probation.h"
 
 namespace gossamer {
 namespace {
@@ -293,12 +294,16 @@ class StartReader {
   StartReader(ExchangeSession& session, const LocalGroup& node, const StartRequest& request, Log& log)
       : session_(session), peers_(session.group()), node_(node), request_(request), log_(log) {}
 
-  // Every repetition has verified a file or lost a peer, so the loop ends.
+  // Every repetition but one has verified a file or lost a peer, so the loop ends.
   Result<PreparedStart> prepare(std::span<const PeerId> launched, const Clock& clock) {
     for (const PeerId rank : launched) answers_[rank].host = peers_.host(rank);
     GOSSAMER_TRY(take_inventory(clock));
     for (;;) {
       GOSSAMER_TRY(gather(pack_inventory(own_)));
+      if (!std::exchange(has_copied_refusals_, true) && copy_refusals()) {
+        GOSSAMER_TRY(take_inventory(clock));
+        continue;
+      }
       StartPlan plan = plan_start(request_, answers_);
       if (!plan.unverified.empty()) {
         GOSSAMER_TRY(verify(plan.unverified[peers_.rank()]));
@@ -327,6 +332,23 @@ class StartReader {
     for (const Manifest& known : answer.inventory->manifests) std::erase(own_.manifests, known);
     if (own_.clean_exits == answer.inventory->clean_exits) own_.clean_exits.clear();
     return {};
+  }
+
+  // A peer that has failed because another was refused has no record of that on its own disk. Returns whether
+  // any inventory has lacked one, which is the same on all peers.
+  bool copy_refusals() const {
+    if (!request_.continues() || has_foreign_members()) return false;
+    std::set<std::string> distinct;
+    for (const auto& [rank, answer] : answers_)
+      if (answer.inventory) distinct.insert(answer.inventory->refusals);
+    if (distinct.size() < 2) return false;
+    for (const std::string& lines : distinct) {
+      if (!node_.is_leader() || lines == own_.refusals) continue;
+      for (const ProbationSteps& steps : parse_probation_steps(lines))
+        if (const Result<> written = write_refusal(request_.source.path, steps); !written)
+          log_.warn("the checkpoints of a refused job still count here: {}", written.error().message);
+    }
+    return true;
   }
 
   // Exchanges the inventories, and updates `answers_`.
@@ -523,6 +545,7 @@ class StartReader {
   const LocalGroup& node_;
   const StartRequest& request_;
   Log& log_;
+  bool has_copied_refusals_ = false;
   Inventory own_;  // the same in all processes of the node
   StartAnswers answers_;
   std::map<std::uint64_t, StateFile> files_;  // the files that this process has verified, by SavedReplica::id

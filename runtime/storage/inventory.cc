@@ -5,6 +5,7 @@
 #include "runtime/storage/clean_exit.h"
 #include "runtime/storage/identity.h"
 #include "runtime/storage/inventory.pb.h"
+#include "runtime/storage/probation.h"
 #include "runtime/storage/worker_state.pb.h"
 
 namespace gossamer {
@@ -74,7 +75,8 @@ Inventory read_inventory(const CheckpointSource& source, Log& log) {
                       .error_step = listing.error_step,
                       .members = read_member_lists(root, log),
                       .processes = read_process_files(root),
-                      .clean_exits = read_clean_exits(root)};
+                      .clean_exits = read_clean_exits(root),
+                      .refusals = read_refusals(root)};
   for (const Manifest& saved : listing.manifests) {
     inventory.saved_steps.emplace(saved.run, saved.step);
     if (const auto record = read_file(source.directory_of(saved.step) + kEarlyEndFile))
@@ -90,6 +92,7 @@ std::string pack_inventory(const Inventory& inventory) {
   message.set_time_ms(inventory.time);
   message.set_force_restart(inventory.force_restart);
   message.set_clean_exits(inventory.clean_exits);
+  message.set_refusals(inventory.refusals);
   message.set_unfinished_run(inventory.unfinished_run);
   for (const auto& [run, step] : inventory.saved_steps) encode_run_step(run, step, message.add_saved_steps());
   for (const auto& [run, step] : inventory.partial_steps)
@@ -119,6 +122,7 @@ Result<Inventory> unpack_inventory(std::string_view bytes) {
   inventory.time = message->time_ms();
   inventory.force_restart = message->force_restart();
   inventory.clean_exits = message->clean_exits();
+  inventory.refusals = message->refusals();
   inventory.unfinished_run = message->unfinished_run();
   for (const auto& entry : message->saved_steps()) inventory.saved_steps[entry.run()] = entry.step();
   for (const auto& entry : message->partial_steps()) inventory.partial_steps[entry.run()] = entry.step();

@@ -40,6 +40,7 @@ struct Inventory {
   std::vector<std::string> processes;                  // the sorted names of the processes that saved here
   bool force_restart = false;                          // the peer's membership.force_restart
   std::string clean_exits;  // see read_clean_exits(); may be omitted if another peer has reported the same
+  std::string refusals;     // see read_refusals()
 
   // The saved states whose checksums the peer has tried to verify, by SavedReplica::id.
   std::map<std::uint64_t, SavedPosition> intact;

@@ -16,6 +16,7 @@
 #include "runtime/storage/identity.h"
 #include "runtime/storage/inventory.h"
 #include "runtime/storage/order.h"
+#include "runtime/storage/probation.h"
 
 namespace gossamer {
 namespace {
@@ -340,6 +341,9 @@ CheckpointListing list_checkpoints(const std::string& root, std::optional<Saving
     listing.error_step = *step;
     std::swap(listing.errors.front(), listing.errors.back());
   }
+  for (const ProbationSteps& refused : parse_probation_steps(read_refusals(root)))
+    for (std::vector<Manifest>* const manifests : {&listing.manifests, &listing.partial})
+      std::erase_if(*manifests, [&](const Manifest& manifest) { return refused.contains(manifest); });
   sort_newest_first(listing.manifests);
   return listing;
 }
@@ -419,6 +423,7 @@ void prune_checkpoints(const std::string& root, std::size_t keep, std::uint64_t 
   if (keep > 0) {
     for (const Manifest& manifest : last_positions(groups)) kept.insert(manifest.step);
     kept.merge(needed_for_alarm(groups));
+    if (!groups.empty()) kept.merge(steps_held_for_probation(root, groups));
   }
   for (const CheckpointGroup& group : groups) {
     if (keep == 0) break;

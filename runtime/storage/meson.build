@@ -9,6 +9,7 @@ storage_sources = files(
   'manifest.cc',
   'member_list.cc',
   'order.cc',
+  'probation.cc',
   'safetensors.cc',
   'state_file.cc',
 )

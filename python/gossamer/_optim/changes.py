@@ -3,7 +3,7 @@
 import copy
 import dataclasses
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from torch import Tensor
@@ -126,6 +126,31 @@ class HyperparameterChanges:
                 "checkpoint.accept_changed_job",
                 stacklevel=2,
             )
+
+    def settle_without_steps(self, is_exempt: Callable[[str, Mapping[str, str]], bool], warns: bool) -> None:
+        """Takes the place of ``settle()`` if no update follows, so that no change has any effect.
+
+        Args:
+            is_exempt: Takes the key of an owner and the script's values, and returns whether to skip it.
+            warns: Whether to report the differences that are not refused.
+
+        Raises:
+            ConfigError: The script has changed a value, and has neither accepted nor assigned it.
+        """
+        loads = [load for key, load in self._loads.items() if not is_exempt(key, load.script.settings)]
+        refused = [load.describe(name) for load in loads if load.refuses for name in self._ignored(load)]
+        changed = [load.describe(name) for load in loads if load.refuses for name in load.changed]
+        self._loads = {}
+        problem = (
+            "the job has no steps left, so its result is that of other hyperparameters: "
+            f"{', and '.join(refused or changed)}; to train with the new values, use another directory"
+        )
+        if refused:
+            raise ConfigError(
+                f"{problem}, and to keep the old result, restore them or set checkpoint.accept_changed_job"
+            )
+        if changed and warns:
+            warnings.warn(f"{problem} or raise the total", stacklevel=2)
 
     def _schedulers_of(self, load: _Load) -> list[_Load]:
         schedulers = (other for other in self._loads.values() if not other.script.is_optimizer)

@@ -34,6 +34,7 @@ class ExplicitLoop:
         begin_iteration: Called before each iteration.
         flush_log: Passes any logged values that the front end still holds to the worker, before a stop.
         is_unchanged: Whether the state is known to be that with which the iteration began. For any thread.
+        check_result: Raises ConfigError if the result of a finished job is not that of this script.
     """
 
     def __init__(
@@ -48,8 +49,9 @@ class ExplicitLoop:
         begin_iteration: Callable[[], None] = lambda: None,
         flush_log: Callable[[], None] = lambda: None,
         is_unchanged: Callable[[], bool] = lambda: False,
+        check_result: Callable[[], None] = lambda: None,
     ) -> None:
-        self._is_unchanged = is_unchanged
+        self._is_unchanged, self._check_result = is_unchanged, check_result
         self._begin_iteration = begin_iteration
         self._flush_log = flush_log
         self._remedy, self._barrier_at_end = remedy, barrier_at_end
@@ -339,7 +341,8 @@ class ExplicitLoop:
         Raises:
             SystemExit: This is the last loop of a script whose job had already finished.
             FinishedJobError: The same in a script with several jobs.
-            ConfigError: The same in a notebook, a function of ``launch()`` or a framework.
+            ConfigError: The same in a notebook, a function of ``launch()`` or a framework, or in any
+                script whose hyperparameters have changed since.
         """
         if self._has_read_other_run or (self._continues and self._checkpointer.directory):
             with self._peer.guard(recoverable=False):
@@ -355,7 +358,11 @@ class ExplicitLoop:
 
     def end_if_finished(self) -> None:
         """Keeps the code after a loop from running again, because it would overwrite the job's results."""
-        if self._asks_to_resume or not self._checkpointer.repeats_finished_job:
+        if not self._checkpointer.repeats_finished_job:
+            return
+        if self._asks_to_resume:
+            with self._peer.guard(recoverable=False):
+                self._check_result()
             return
         is_first = self._peer.group.rank == self._peer.group.aggregator
         # Code 0 would hide that such a script does not reach its other jobs, some of which may be new.
@@ -363,6 +370,7 @@ class ExplicitLoop:
         message = self._describe_finished_job(has_other_jobs)
         with self._peer.guard(recoverable=False):
             self._peer.leave("the job had already finished", unchanged=True)
+        self._check_result()
         if has_other_jobs:
             raise FinishedJobError(message)
         if self._framework_directory or clean_exit.program() is not clean_exit.Program.SCRIPT:

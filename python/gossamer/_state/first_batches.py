@@ -96,6 +96,7 @@ class FirstBatches:
         sample = _sample(inputs)
         resumed, self._started_over_at = self._started_over_at, None
         if resumed is not None and self._confirms_repetition(resumed, inputs, _digest(sample)):
+            self._comm.peer.checkpointer.refuse_resume()
             raise ConfigError(
                 f"the job has resumed at step {resumed}, but its data begins again with the first batches; "
                 "iterate with epochs(), pass a loader that has a state to register_state(), or derive the "

@@ -59,6 +59,11 @@ class LearningRates:
             beginnings = [list(first) for first in state["first"] if len(first) > 1 and first[0] != upcoming]
             self._beginnings = [] if self._is_cyclic else beginnings
 
+    @property
+    def is_comparing(self) -> bool:
+        """Whether later rates may still show that the resumed job is wrong."""
+        return bool(self._beginnings or self._around_resume) and not math.isnan(self._latest)
+
     def begin_loop(self) -> None:
         """Call when a new loop begins, which may have a warm-up of its own."""
         self._beginnings = []

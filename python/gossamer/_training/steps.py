@@ -28,6 +28,7 @@ from .._state.loop_history import Loop, LoopHistory
 from .._state.replica import ModelReplica
 from .._state.state import TrainingState
 from .._state.unregistered import has_weights_of
+from .._state.untrained_job import UntrainedJob
 from .._state.weight_averages import WeightAverages, has_compiled
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction, Evaluations
@@ -110,6 +111,7 @@ class StepBoundaries:
             self._barrier_at_loop_end,
             self._begin_iteration,
             flush_log=lambda: self.step.losses.flush(),
+            check_result=self._check_result,
         )
         state.loop_total = lambda: self.loop.open_total
         self.step = TrainingStep(
@@ -136,21 +138,24 @@ class StepBoundaries:
         self.first_batches = FirstBatches(comm)
         self._averages = WeightAverages(comm)
         self._rates = LearningRates(optimizers.lr, not (state.changes.accepts or comm.run.asynchronous))
+        self._untrained = UntrainedJob(state, optimizers, warns=comm.is_main)
         state.records.update(
             loops=self._history,
             loop_ends=self._ends,
             first_batches=self.first_batches,
             averages=self._averages,
             rates=self._rates,
+            earlier_settings=self._untrained,
         )
         state.on_undo = loads.mark
-        self._watched: object = None  # the latest loop
+        self._watched = Loop("", 0)  # the latest loop
         self._iterations = 0  # of the latest loop, in this process
         self._has_warned = False  # about an unregistered object
         self._observed = 0  # the iterations in which this process has looked for averages
         self._is_observed = False  # whether the current one is among them
         self._has_unsaved_average = False
         self._has_checkpoints = False  # `_is_resumable`, for the steady steps
+        self._is_on_probation = False  # a check may yet refuse the resumed job; see storage/probation.h
 
     def watch_loop(self, loop: Iterator[_Item], unit: str = "", total: int = 0) -> Iterator[_Item]:
         """Yields the items of ``steps()`` or ``epochs()``, and tells the checks about a ``break``.
@@ -167,6 +172,8 @@ class StepBoundaries:
             if not unit or self._history.begin(name):
                 if unit and self._history.first_step == self.loop.step:
                     self._rates.begin_loop()
+                    if self.loop.step > 0:
+                        self._untrained.begin_later_loop()
                 yield from loop
             if unit:
                 self._history.end(name)
@@ -191,8 +198,13 @@ class StepBoundaries:
         if name == "finish()" and self.loop.has_started:
             self._ends.remove_unused_files()
             self._require_claimed(self._state.unregistered.unclaimed_modules())
+            self._check_result()
+            self._end_probation()
         for check in self._checks:
             check.collective_starts()
+
+    def _check_result(self) -> None:
+        self._untrained.check(has_several_loops=self._history.first_step > 0)
 
     def skip_step(self) -> None:
         """Implements ``Gossip.skip_step()``."""
@@ -267,6 +279,8 @@ class StepBoundaries:
         self._state.catch_up()
         self._state.continue_random_numbers()
         self._state.file_rank_state()
+        if self._is_on_probation and self._has_passed_checks():
+            self._end_probation()
         if self._state.is_outline:
             self.step.losses.flush()  # while the metrics still ignore the values of the dry run
         with self._state.following_admission():
@@ -280,6 +294,7 @@ class StepBoundaries:
 
     def _begin_iteration(self) -> None:
         if self._iterations < _FIRST_ITERATIONS:
+            self._begin_probation()
             self._check_unregistered()
             self._observe_averages()
             self._has_checkpoints = self._is_resumable
@@ -319,6 +334,31 @@ class StepBoundaries:
         checkpointer = self._peer.checkpointer
         return checkpointer.enabled and (self.resumes or checkpointer.requested or not WorkerHandle.simulated)
 
+    def _begin_probation(self) -> None:
+        state = self._state
+        if self._is_on_probation or state.changes.accepts or self.loop.rejoined:
+            return
+        if state.has_loaded_only and self._is_resumable:
+            self._is_on_probation = True
+            self._peer.checkpointer.begin_probation()
+
+    def _has_passed_checks(self) -> bool:
+        unit, total = self._watched
+        completed = self._state.epochs.completed if unit == "epochs" else self.loop.step
+        has_loop_ended = bool(unit) and completed >= total
+        if not has_loop_ended and (self._iterations < _FIRST_ITERATIONS or self._rates.is_comparing):
+            return False
+        return not self._state.unregistered.unclaimed_modules()
+
+    def _end_probation(self) -> None:
+        self._is_on_probation = False
+        self._peer.checkpointer.end_probation()
+
+    def _refusal(self, message: str) -> ConfigError:
+        """Withdraws the checkpoints that a resumed job has saved, and returns the error to raise."""
+        self._peer.checkpointer.refuse_resume()
+        return ConfigError(message)
+
     def _observe_averages(self) -> None:
         """The observer begins only after the step if that may run compiled code."""
         self._averages.stop()  # the script may have left the last iteration
@@ -334,7 +374,12 @@ class StepBoundaries:
         has_short_length = epochs.has_told_short_length and not (
             self._history.has_new_total or self._state.unregistered.scheduled_optimizers()
         )
-        self._rates.add(self.step.last_lr, max(self._history.first_step, epochs.first_step), has_short_length)
+        part_step = max(self._history.first_step, epochs.first_step)
+        try:
+            self._rates.add(self.step.last_lr, part_step, has_short_length)
+        except ConfigError:
+            self._peer.checkpointer.refuse_resume()
+            raise
 
     def _watch_first_batches(self) -> None:
         if not self._is_resumable:
@@ -378,7 +423,7 @@ class StepBoundaries:
         if self._state.changes.accepts:
             self._averages.is_strict = False
         elif self._averages.is_strict and self._state.has_loaded and self.resumes and not self.loop.rejoined:
-            raise ConfigError(
+            raise self._refusal(
                 "the job has resumed, but a moving average of the weights is not registered, so it has "
                 "started over; call gossip.register_state(ema=ema) before the loop, so that later "
                 "checkpoints have it"
@@ -388,7 +433,7 @@ class StepBoundaries:
         if self._state.changes.accepts:
             self._state.unregistered.forget_modules(classes)
         elif classes:
-            raise ConfigError(
+            raise self._refusal(
                 f"the checkpoint has an averaged copy of the model ({classes[0]}), which this job has not "
                 "restored; call gossip.register_state(ema=ema) before the loop, with several in the order of "
                 "their first use, or to go on without it, set checkpoint.accept_changed_job"

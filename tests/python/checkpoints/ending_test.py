@@ -86,7 +86,8 @@ def test_finished_job_keeps_its_results_whatever_its_members_are(mode, peers):
 def test_job_that_dies_during_its_export_exports_when_it_is_requeued(mode):
     assert job(10)[0] == 0
     Path("export-1").unlink()
-    job(12, mode=mode)
+    status, log = job(12, mode=mode)
+    assert status == {"killed": 5, "fails": 3}[mode], log
     assert not Path("export-1").exists()
     assert job(12)[0] == 0 and exports() == [0, 0]
     assert "has already finished" in job(12)[1]
@@ -105,6 +106,29 @@ def test_finished_job_whose_peers_had_different_totals_changes_no_file():
     before = files()
     status, log = job(10, script=script)
     assert status == 0 and files() == before, log
+
+
+RATE = """
+import sys, torch, gossamer
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=float(sys.argv[1]))
+gossip = gossamer.join(model, optimizer)
+if sys.argv[2:]:
+    gossip.resume(sys.argv[2])
+for _ in gossip.steps(2):
+    model(torch.ones(1)).sum().backward()
+    optimizer.step()
+print("reported")
+gossip.finish()
+"""
+
+
+def test_finished_job_with_another_rate_fails_before_it_reports():
+    assert job(0.1, script=RATE, peers=1)[0] == 0
+    for resumes in [], ["out"]:
+        status, log = job(0.2, *resumes, script=RATE, peers=1)
+        assert status != 0 and "0.2 here, but 0.1" in log and "reported" not in log, log
+        assert resumes or Path("out/summary.json").exists()
 
 
 FOLDS = """

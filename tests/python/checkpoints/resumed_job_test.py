@@ -93,6 +93,28 @@ def test_changed_hyperparameter_is_refused_until_it_is_accepted(kind, order, cha
     assert run(scheduled, kind, order=order, **change) == pytest.approx(expected[18:])
 
 
+@pytest.mark.parametrize(
+    ("order", "change", "words"),
+    [
+        ("before", {"lr": 0.02}, "lr of SGD is 0.02 here, but 0.01"),
+        ("after", {"period": 30}, "T_max of CosineAnnealingLR is 30 here, but 20"),
+    ],
+)
+def test_job_without_steps_left_does_not_pass_for_one_with_other_values(order, change, words, accept):
+    run(scheduled, "cosine", order=order)
+    for _ in range(2):
+        with raises("ConfigError", "no steps left", words):
+            run(scheduled, "cosine", order=order, **change)
+    assert run(scheduled, "cosine", order=order) == []
+    accept()
+
+    def warned():
+        with pytest.warns(UserWarning, match=words):
+            return scheduled("cosine", order=order, **change)
+
+    assert run(warned) == []
+
+
 def test_other_class_of_scheduler_is_refused():
     run(scheduled, "cosine", stop=5)
     with raises("ConfigError", "is OneCycleLR here, but CosineAnnealingLR in the checkpoint"):
@@ -117,10 +139,10 @@ def test_script_that_assigns_its_rate_is_not_refused():
 # The code between loops
 
 
-def phases(stop=None, second_lr=0.02, leaves_first=False, saves=False, out="out"):
+def phases(stop=None, second_lr=0.02, leaves_first=False, saves=False, out="out", first_lr=0.05):
     """The second phase has a new head and a new optimizer, which the script does not attach."""
     model = scalar_model()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.5)
+    optimizer = torch.optim.SGD(model.parameters(), lr=first_lr, momentum=0.5)
     with job(model, optimizer, algorithm="d-psgd", out=out) as gossip:
         for step in gossip.steps(100 if leaves_first else 4):
             take_step(gossip, optimizer, stop)
@@ -142,6 +164,13 @@ def test_second_phase_keeps_its_progress(options, stops):
     for stop in stops:
         run(phases, stop, **options)
     assert run(phases, **options) == run(phases, **options, out="whole")
+
+
+def test_optimizer_of_a_later_loop_is_no_change_in_a_job_without_steps_left():
+    run(phases, 4)
+    assert run(phases) == run(phases)
+    with raises("ConfigError", "no steps left", "lr of SGD is 0.07 here"):
+        run(phases, first_lr=0.07)
 
 
 def test_rate_that_the_script_sets_between_loops_applies():

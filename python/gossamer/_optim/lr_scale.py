@@ -18,10 +18,18 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import local
 from .._core import ScaledUpdate
 from .._runtime.errors import ConfigError
+from .applied_gradients import MomentUpdate
 from .compiled_updates import LateScale, can_scale_afterwards
 from .estimator import Estimator, HostCopies, Update
 from .optimizer_set import OptimizerSet
-from .optimizers import LR_POWERS, Traits, example_registration, has_no_known_correction, traits_of
+from .optimizers import (
+    LR_POWERS,
+    Traits,
+    example_registration,
+    has_no_known_correction,
+    is_built_in,
+    traits_of,
+)
 from .samples import Sampler
 
 
@@ -49,6 +57,9 @@ class _Measurement(NamedTuple):
     states: list[Any]  # the optimizer's for each of its parameters, unless the update has yet to create it
     gradients: Tensor  # sampled before the update, which may overwrite them
     is_adam: bool
+    # Only for an Adam of the script, whose step() may change the gradients:
+    moments: MomentUpdate | None = None
+    raw_gradients: Tensor | None = None  # without the weight decay
 
 
 @dataclasses.dataclass
@@ -145,6 +156,17 @@ class LrScale(Estimator):
                     running.overrides += _constant_settings(group, traits, scaled, update.peers)
                     running.late_scales.append(LateScale(update, traits, group, scaled))
                 update.scaled_groups.append((group, scaled.lr_scale))
+            if (
+                scaled.needs_samples
+                and keys
+                and traits.is_adam(unit[0])
+                and not is_built_in(update.optimizer)
+            ):
+                beta2 = traits.second_moment_of(unit[0])  # that of this update
+                running.measurements[-1] = running.measurements[-1]._replace(
+                    moments=MomentUpdate.begin(self._sampler, list(keys), states, beta2),
+                    raw_gradients=self._read_gradients(list(keys)),
+                )
 
     def _adaptive_traits(self, optimizer: Optimizer) -> Traits | None:
         """Returns the traits of an optimizer that needs a multiplier, and can be given one.
@@ -200,14 +222,38 @@ class LrScale(Estimator):
             gradients.add_(weights, alpha=float(group["weight_decay"]))
         return gradients
 
+    def _read_gradients(self, indices: list[int]) -> Tensor | None:
+        """Samples the gradients as they are, unless the optimizer has removed one."""
+        gradients = [self._comm.flat.parameters[index].grad for index in indices]
+        if any(gradient is None or gradient.is_sparse for gradient in gradients):
+            return None
+        return self._sampler.read(indices, gradients)
+
+    def _final_states(self, update: Update, measurement: _Measurement) -> list[Any]:
+        if all(measurement.states):
+            return measurement.states
+        parameters = self._comm.flat.parameters
+        return [update.optimizer.state[parameters[index]] for index in measurement.scaled.tensors]
+
+    def _as_applied(self, update: Update, measurement: _Measurement) -> _Measurement:
+        """Replaces the gradients by those that the completed update has applied."""
+        if measurement.moments is None:
+            return measurement
+        indices, before = measurement.scaled.tensors, measurement.gradients
+        states = self._final_states(update, measurement)
+        after = self._read_gradients(indices)
+        if after is not None and measurement.raw_gradients is not None:
+            after = before + (after - measurement.raw_gradients)  # exactly `before` if nothing has changed
+        squares = self._sampler.read_squares(indices, states)
+        return measurement._replace(gradients=measurement.moments.applied(before, after, squares, states))
+
     def _observe(self, update: Update, measurement: _Measurement) -> None:
         """Passes the samples of a completed update to the rule, along with Adam's state."""
-        scaled, states, values, is_adam = measurement
+        scaled, values = measurement.scaled, measurement.gradients
         indices = scaled.tensors
         steps = None
-        if indices and is_adam:
-            if not all(states):
-                states = [update.optimizer.state[self._comm.flat.parameters[index]] for index in indices]
+        if indices and measurement.is_adam:
+            states = self._final_states(update, measurement)
             squares = self._sampler.read_squares(indices, states)
             values = torch.cat([values, squares])
             steps = self._copies.start(self._sampler.read_steps(states)).numpy()
@@ -224,9 +270,10 @@ class LrScale(Estimator):
             if override not in modified or override.scale != 1:
                 override.undo()
         if not modified:
+            measurements = [self._as_applied(update, measurement) for measurement in running.measurements]
             for late_scale in running.late_scales:
                 late_scale.apply()
-            for measurement in running.measurements:
+            for measurement in measurements:
                 self._observe(update, measurement)
             return
         cause = f"{type(update.optimizer).__name__}.step() sets '{modified[0].key}'"

@@ -38,6 +38,11 @@ class Sampler:
         self._positions = comm.rule.sample_positions
         self._tables: dict[tuple[tuple[int, ...] | None, tuple[_Form, ...]], _Table] = {}
 
+    def zeros(self, index: int) -> Tensor:
+        """Returns the sample of a parameter's state that does not exist yet."""
+        _, _, count = self._positions[index]
+        return torch.zeros(count, dtype=torch.float32, device=self._flat.device)
+
     def read_steps(self, states: list[State]) -> Tensor:
         """Concatenates Adam's step counts."""
         steps = [state["step"] for state in states]

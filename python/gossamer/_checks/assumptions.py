@@ -2,10 +2,8 @@
 
 import collections
 import contextlib
-import time
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any
 
 import torch
 from torch import nn
@@ -70,8 +68,6 @@ class PerStepCollectiveCheck(StepCheck):
         self._active = comm.is_main
         self._counts: list[int] = []  # at the ends of consecutive steps with collectives
         self._step = 0  # of the last count
-        self._timer = comm.peer.cleanup.enter_context(contextlib.ExitStack())
-        self._timed_since = self._blocked_s = 0.0
 
     def keeps_watching(self) -> bool:
         return self._active and len(self._counts) > 1
@@ -87,48 +83,19 @@ class PerStepCollectiveCheck(StepCheck):
         if self._counts and (count <= self._counts[-1] or self._step != previous + 1):  # the series has ended
             self._counts.clear()
         self._counts.append(count)
-        if len(self._counts) == 1:
-            self._timer.close()
-        elif len(self._counts) == self._STEPS // 2:
-            self._start_timer()
-        elif len(self._counts) > self._STEPS:
+        if len(self._counts) > self._STEPS:
             self._active = False
-            self._timer.close()
             self._warn(per_step=(count - self._counts[0]) / self._STEPS)
 
     def _warn(self, per_step: float) -> None:
-        share = self._blocked_s / (time.perf_counter() - self._timed_since)
-        # The share is a lower bound, because on a GPU a collective blocks the stream instead of the process.
-        cost = ""
-        if share >= 0.01:
-            cost = f"they take at least {share:.0%} of the step time\n"
         warnings.warn(
             f"the script or a library runs {per_step:.3g} torch.distributed collectives per step\n"
-            f"{cost}each makes all {self._comm.world_size} processes wait for the slowest, which "
+            f"each makes all {self._comm.world_size} processes wait for the slowest, which "
             "cancels the benefit of gossip\n"
             "waited_s does not include that time\n"
             f"{self._remedy}",
             stacklevel=1,
         )
-
-    def _start_timer(self) -> None:
-        """Times ``Work.wait()``, in which collectives block.
-
-        PyTorch records their durations only in a profiler.
-        """
-        work: Any = torch.distributed.Work
-        wait = work.wait
-
-        def timed_wait(*args: Any, **kwargs: Any) -> Any:
-            start = time.perf_counter()
-            try:
-                return wait(*args, **kwargs)
-            finally:
-                self._blocked_s += time.perf_counter() - start
-
-        self._timed_since, self._blocked_s = time.perf_counter(), 0.0
-        self._timer.callback(setattr, work, "wait", vars(work)["wait"])
-        work.wait = timed_wait
 
 
 class LocalModelCheck(StepCheck):

@@ -3,7 +3,6 @@
 import contextlib
 import copy
 import pickle
-import time
 import warnings
 
 import pytest
@@ -116,18 +115,15 @@ def test_warns_about_collectives_in_every_step(every, exact_steps, count):
         optimizer = sgd(model)
 
         def closure():
-            time.sleep(0.005 * rank())  # a straggler
             for _ in range(3 * (gossip.step % every == 0)):
                 dist.all_reduce(torch.ones(1))
             optimizer.zero_grad()
             loss_of(model, gossip.step).backward()
 
-        wait = vars(dist.Work)["wait"]
-        with messages("3 torch.distributed collectives per step\nthey take at least") as found:
+        with messages("3 torch.distributed collectives per step\neach makes all 2 processes wait") as found:
             with join(model, optimizer, exact_steps=exact_steps) as gossip:
                 for _ in range(40):
                     optimizer.step(closure)
-                assert vars(dist.Work)["wait"] is wait
         return len(found)
 
     assert launch(run, 2) == [count, 0]

@@ -42,6 +42,7 @@ from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
 from .local_group import NodeCollectives, SiblingWatch, machine_identity
 from .parameters import trainable_parameters
+from .patches import hide_gpu_from_nccl
 from .placement import copy_model, order_by_host
 from .segment_gather import SegmentGather
 from .shards import ShardMap
@@ -118,11 +119,8 @@ def _connect_on_first_use() -> Iterator[Any]:
     if hasattr(c10d.ProcessGroupNCCL.Options, "lazy_init"):  # earlier versions wait if they get no GPU
         options = c10d.ProcessGroupNCCL.Options()
         options.lazy_init = True
-    guess_device, c10d._nccl2_device = c10d._nccl2_device, lambda _: None
-    try:
+    with hide_gpu_from_nccl():
         yield options
-    finally:
-        c10d._nccl2_device = guess_device
 
 
 def _init_process_group() -> str:

@@ -13,10 +13,8 @@ from torch import Tensor
 from torch.utils.data import SequentialSampler
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from .._comm.patches import loader_draws
 from .._runtime.peer import WorkerHandle
-from .observed_calls import ObservedCalls
-
-_draws = ObservedCalls([(_BaseDataLoaderIter, "__next__")])
 
 
 class PassLengths:
@@ -31,7 +29,7 @@ class PassLengths:
     def begin(self, inputs: Sequence[Tensor]) -> None:
         """Call with the model's inputs in the first step."""
         self._inputs = inputs
-        self._observing.enter_context(_draws.reporting_to(self._peer, self._draw))
+        self._observing.enter_context(loader_draws.reporting_to(self._peer, self._draw))
 
     def _draw(self, iterator: _BaseDataLoaderIter, call: Callable[[], Any]) -> Any:
         self._drawn[iterator] += 1

@@ -4,33 +4,25 @@ Neither is reachable from the optimizer or the model, so they are noticed when t
 """
 
 import contextlib
+import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
+from types import FrameType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer, lr_scheduler
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
-from torch.optim.swa_utils import AveragedModel
 
 from .._comm.communicator import Communicator
+from .._comm.patches import plateau_and_average_updates, rate_computations, scheduler_steps
 from .._comm.serialization import encode
 from .._comm.tensors import checksum, local
 from .._optim.held_objects import load_into, state_of
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
-from .observed_calls import ObservedCalls
 
-_USES = [
-    (AveragedModel, "update_parameters"),
-    (LRScheduler, "step"),
-    (ReduceLROnPlateau, "step"),
-    (lr_scheduler.ChainedScheduler, "step"),
-    (lr_scheduler.CosineAnnealingWarmRestarts, "step"),
-    (lr_scheduler.SequentialLR, "step"),
-]
-_uses = ObservedCalls(_USES)
 _MAX_PARTS = 64  # a longer list in a registered object holds data
 
 
@@ -59,7 +51,10 @@ class UnregisteredObjects:
         self._adopted: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._pending: dict[str, Any] = {}  # the loaded states of those
         self._is_in_call = False
-        comm.peer.cleanup.enter_context(_uses.reporting_to(comm.peer, self._use))
+        self._peer = comm.peer
+        self._patches = comm.peer.cleanup.enter_context(contextlib.ExitStack())
+        self._precedes_steps: bool | None = None  # None while no calls are observed
+        self._observe_calls()
 
     # The state
 
@@ -69,6 +64,7 @@ class UnregisteredObjects:
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self._pending = dict(state)
+        self._observe_calls()
 
     def on_register(self, value: Any) -> Any:
         """Returns the state that was saved for an object before the script registered it, or None."""
@@ -102,6 +98,31 @@ class UnregisteredObjects:
         self._is_in_loop = True
         for value in self._used:
             self._seen.pop(value, None)
+        self._observe_calls()
+
+    def end_step(self) -> None:
+        """Removes the patches that are no longer needed. A plain loop needs none."""
+        if self._is_in_loop:
+            self._observe_calls()
+        elif self._precedes_steps is not None:
+            self._precedes_steps = None
+            self._patches.close()
+
+    def _observe_calls(self) -> None:
+        """Only a scheduler that has a loaded state to get must be seen before its ``step()`` begins."""
+        precedes_steps = bool(self._pending) and any(name == _kind_in(name) for name in self._pending)
+        if precedes_steps == self._precedes_steps or not self._peer.active:
+            return
+        self._precedes_steps = precedes_steps
+        self._patches.close()
+        self._patches.enter_context(plateau_and_average_updates.reporting_to(self._peer, self._use))
+        if precedes_steps:
+            self._patches.enter_context(scheduler_steps.reporting_to(self._peer, self._use))
+        else:
+            self._patches.enter_context(rate_computations.reporting_to(self._peer, self._compute_rates))
+
+    def _compute_rates(self, scope: Any, call: Callable[[], Any]) -> Any:
+        return self._use(_outermost_stepping(scope.o), call)
 
     def _use(self, value: Any, call: Callable[[], Any]) -> Any:
         """Makes a call of a scheduler or an averaged model. Those of its parts inside it do not count."""
@@ -180,6 +201,16 @@ class UnregisteredObjects:
         update = getattr(value, "multi_avg_fn", None) or getattr(value, "avg_fn", None)
         kind = f"{kind} with {getattr(update, '__qualname__', None)}"
         return f"{kind}#{sum(_kind_in(name) == kind for name in self._adopted)}"
+
+
+def _outermost_stepping(scheduler: LRScheduler) -> LRScheduler:
+    """Takes a scheduler whose ``step()`` is running. Returns the one that the script has called."""
+    frame: FrameType | None = sys._getframe()
+    while frame:
+        if frame.f_globals is vars(lr_scheduler) and frame.f_code.co_name == "step":
+            scheduler = frame.f_locals["self"]
+        frame = frame.f_back
+    return scheduler
 
 
 def _kind_in(name: str) -> str:

@@ -24,13 +24,9 @@ from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack,
 from torch.utils._pytree import tree_leaves
 
 from .._comm.communicator import Communicator
+from .._comm.patches import fused_calls
 from .._comm.tensors import local
-from .observed_calls import ObservedCalls
 
-# Under any mode, these modules leave their fused kernels for inference, which would change their results.
-_fused_calls = ObservedCalls(
-    [(kind, "forward") for kind in (nn.MultiheadAttention, nn.TransformerEncoderLayer, nn.TransformerEncoder)]
-)
 _CONVERSIONS = {"clone", "to", "type", "type_as", "cpu", "cuda", "float", "double", "half", "bfloat16"}
 _CONVERSIONS |= {"contiguous", "reshape", "flatten", "detach", "requires_grad"}
 _ROUNDING = 1e-12  # of a coefficient
@@ -57,7 +53,7 @@ class WeightAverages:
         """Observes the calling thread until ``stop()``, unless it already does."""
         if self._flow is None:
             self._flow = _Flow(self._comm.flat.parameters)
-            self._patches.enter_context(_fused_calls.reporting_to(self._comm.peer, self._call_unobserved))
+            self._patches.enter_context(fused_calls.reporting_to(self._comm.peer, self._call_unobserved))
             _leave_forks_unobserved()
             _observe(self._flow)
 

@@ -43,6 +43,7 @@ from .._state.replica import ModelReplica
 from .._state.state import StatePart, TrainingState
 from .buffers import BufferSync
 from .evaluation import EvaluationFunction
+from .foreign_collectives import forget_finished_job
 from .losses import to_float
 from .steps import StepBoundaries
 
@@ -248,6 +249,7 @@ class Gossip:
             options.consistency = [("evaluate_every", str(evaluate_every))]
 
         # Join the run.
+        forget_finished_job()
         reshard(model)
         node = _choose_node(model, node_group, options)
         groups_hosts = node is None and node_group is None
@@ -1318,6 +1320,7 @@ class Gossip:
             )
             self._peer.finish(self._optimizers.lr(), ending)
         self._finished = True
+        self._steps.collectives.check_after_finish()
 
     def abort(self, error: BaseException) -> None:
         """Leaves the run without averaging and reports ``error`` to the other peers."""

@@ -21,19 +21,22 @@ from torch.utils.hooks import RemovableHandle
 
 from .._comm.communicator import Communicator
 from .._comm.parameters import FlatParameters
+from .._comm.patches import (
+    SharedPatch,
+    observe_collectives,
+    observe_compiled_autograd,
+    observe_default_group,
+    observe_failed_steps,
+    observe_scaling,
+    observe_unscaling,
+    redirect_clipping,
+)
 from .._comm.tensors import is_capturing, is_sharded
 from .._optim.estimator import Update
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_hooked_wrapper
 from .._runtime.peer import WorkerHandle
 from .foreign_collectives import ForeignCollectives
-from .patches import (
-    observe_collectives,
-    observe_compiled_autograd,
-    observe_failed_steps,
-    observe_scalers,
-    redirect_clipping,
-)
 from .step import TrainingStep
 from .torch_clipping import TorchClipping
 
@@ -73,9 +76,10 @@ class BackwardHooks:
         self,
         flat: FlatParameters,
         step: TrainingStep,
+        after_pass: Callable[[], None],
         cleanup: contextlib.ExitStack,
     ) -> None:
-        self._step = step
+        self._step, self._after_pass = step, after_pass
         self._device = flat.device
         self._task: int | None = None  # the pass that has reported the latest gradient
         self._report_gradient: Callable[[int], None] | None = None
@@ -207,6 +211,7 @@ class BackwardHooks:
         self._tasks.clear()
         self.forget_pass()
         indices, self._indices = self._indices, set()
+        self._after_pass()
         self._step.end_backward(indices)
 
     def _remove_deferred(self) -> None:
@@ -244,7 +249,7 @@ class StepHooks:
 
     PyTorch runs the optimizer hooks for the script's call of ``step()``, and for those that a subclass, a
     container or a hook makes inside it. A call that succeeds ends in ``post_step()``, and one that raises in
-    ``drop_calls()``.
+    ``after_failure()``.
 
     Args:
         personal_step: Called for the steps of optimizers whose parameters are all outside the model.
@@ -261,35 +266,53 @@ class StepHooks:
         self._step = step
         self._personal_step = personal_step
         self._calls: list[_Call] = []  # the outermost comes first
-        self._collectives = ForeignCollectives(comm)
+        self._has_scaler = False
+        self.collectives = ForeignCollectives(comm)
         self.clipping = TorchClipping(comm, step)
         cleanup = comm.peer.cleanup
-        self.backward = BackwardHooks(comm.flat, step, cleanup)
+        self.backward = BackwardHooks(comm.flat, step, self.patch_collectives, cleanup)
         cleanup.enter_context(_dispatch_steps(comm.peer, self))
+        for patch in _unscaling, _collectives, _default_group:
+            cleanup.callback(patch.set_needed, self, False)
+        _unscaling.set_needed(self, True)  # for the first step, because a CUDA graph may contain scale()
+        self.patch_collectives()
         if comm.flat.device.type != "cpu" and not WorkerHandle.simulated:
             # A backward pass can wait for other peers, and Ctrl-C does not reach autograd's device threads.
             cleanup.enter_context(torch.autograd.set_multithreading_enabled(False))
         cleanup.callback(self.drop_calls)
 
+    def end_step(self) -> None:
+        """Selects the patches for the next step."""
+        _unscaling.set_needed(self, self._has_scaler)
+        self.patch_collectives()
+
+    def patch_collectives(self) -> None:
+        """Call whenever the script may have created its process group, or has begun to use Opacus."""
+        _collectives.set_needed(self, self.collectives.needs_calls)
+        _default_group.set_needed(self, self.collectives.awaits_default_group)
+
     def end_compiled_pass(self) -> None:
         self.backward.end_compiled()
 
     def before_scaling(self, scaler: GradScaler) -> None:
-        self._step.before_scaling(scaler)
+        self._note_scaler()
+        if scaler.is_enabled():
+            self._step.before_scaling(scaler)
 
     def before_unscaling(self, scaler: GradScaler, optimizer: Optimizer) -> None:
+        self._note_scaler()
         self._step.before_unscaling(scaler, optimizer)
+
+    def _note_scaler(self) -> None:
+        self._has_scaler = True
+        _unscaling.set_needed(self, True)
 
     def before_collective(self, name: str, group: torch.distributed.ProcessGroup, arguments: Any) -> None:
         by_optimizer = any(call.is_updating for call in self._calls)  # and not by a hook or a closure
-        self._collectives.check(name, group, arguments, by_optimizer)
+        self.collectives.check(name, group, arguments, by_optimizer)
 
     def replace_clipping(self, name: str, parameters: list[Tensor]) -> Callable[..., Any] | None:
         return self.clipping.replacement(name, parameters)
-
-    def before_step(self) -> Callable[[], None]:
-        """Returns the function that drops the call of ``step()`` that is about to begin, should it fail."""
-        return functools.partial(self.drop_calls, len(self._calls))
 
     def pre_step(
         self, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any], is_compiled: bool
@@ -401,6 +424,12 @@ class StepHooks:
         elif call.role is _Role.INNER and not self._is_part(optimizer):
             self._calls[0].stepped.append(optimizer)
 
+    def after_failure(self, optimizer: Optimizer) -> None:
+        """Runs at the end of every ``step()`` that has raised."""
+        positions = [position for position, call in enumerate(self._calls) if call.optimizer is optimizer]
+        if positions:
+            self.drop_calls(positions[-1])
+
     def _innermost(self, optimizer: Optimizer) -> _Call | None:
         """Returns the call whose hooks are running, unless that optimizer is not tracked."""
         if self._calls and self._calls[-1].optimizer is optimizer:
@@ -428,6 +457,9 @@ def _closure_of(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
 
 _hooks_by_peer: dict[WorkerHandle | None, StepHooks] = {}
 _global_hooks = contextlib.ExitStack()
+_unscaling = SharedPatch(lambda: observe_unscaling("unscale_", _for_current_peer(StepHooks.before_unscaling)))
+_collectives = SharedPatch(lambda: observe_collectives(_for_current_peer(StepHooks.before_collective)))
+_default_group = SharedPatch(lambda: observe_default_group(_for_current_peer(StepHooks.patch_collectives)))
 
 
 @contextlib.contextmanager
@@ -457,12 +489,10 @@ def _install_global_hooks(redirects_clipping: bool) -> None:
 
     _global_hooks.enter_context(register_optimizer_step_pre_hook(pre_hook))
     _global_hooks.enter_context(register_optimizer_step_post_hook(_for_current_peer(StepHooks.post_step)))
-    _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.before_step)))
+    _global_hooks.enter_context(observe_failed_steps(_for_current_peer(StepHooks.after_failure)))
     _global_hooks.enter_context(observe_compiled_autograd(_for_current_peer(StepHooks.end_compiled_pass)))
-    before_scaling = _for_current_peer(StepHooks.before_scaling)
-    before_unscaling = _for_current_peer(StepHooks.before_unscaling)
-    _global_hooks.enter_context(observe_scalers(before_scaling, before_unscaling))
-    _global_hooks.enter_context(observe_collectives(_for_current_peer(StepHooks.before_collective)))
+    _global_hooks.enter_context(observe_scaling(_for_current_peer(StepHooks.before_scaling)))
+    _global_hooks.enter_context(observe_unscaling("step", _for_current_peer(StepHooks.before_unscaling)))
     if redirects_clipping:
         _global_hooks.enter_context(redirect_clipping(_for_current_peer(StepHooks.replace_clipping)))
 

@@ -54,6 +54,7 @@ class StepBoundaries:
         loop: The explicit training loop.
         step: The current training step.
         backward: Observes its backward passes.
+        collectives: Inspects the script's calls of ``torch.distributed``.
         evaluations: Runs the script's evaluation function.
         resumes: Whether the job has resumed, or the script has called ``resume()``.
         first_batches: Notices data that starts over.
@@ -132,7 +133,7 @@ class StepBoundaries:
         )
         state.epochs.declare_batches = self.step.declare_batches
         self._hooks = StepHooks(comm, optimizers, self.step, self.evaluations.check_personal_optimizer)
-        self.backward = self._hooks.backward
+        self.backward, self.collectives = self._hooks.backward, self._hooks.collectives
         self._ends = LoopEnds(comm, state, lambda: self._is_resumable)
         self._history = LoopHistory(state, optimizers, self._ends, lambda: self.loop.step)
         self.first_batches = FirstBatches(comm)
@@ -317,6 +318,8 @@ class StepBoundaries:
                 self._note_rate()
 
     def _after_step(self) -> None:
+        self._hooks.end_step()
+        self._state.unregistered.end_step()
         if self.step.taken == 2:  # every regular optimizer has been attached by now
             self._state.warn_about_unused()
             if self.loop.in_iteration and (self._peer.run.elastic or self._peer.checkpointer.enabled):

@@ -105,9 +105,10 @@ def test_refuses_to_clip_by_the_norm_of_the_mean():
         gossamer.simulate(run, 2)
 
 
-@pytest.mark.long_except("flat")
+@pytest.mark.long_except("flat-0", "flat-2")
+@pytest.mark.parametrize("earlier_steps", [0, 2])
 @pytest.mark.parametrize("clipping", ["flat", "per_layer"])
-def test_refuses_the_optimizer_that_adds_noise_on_one_rank(clipping):
+def test_refuses_the_optimizer_that_adds_noise_on_one_rank(clipping, earlier_steps):
     """Opacus chooses it for the wrapper, which it takes for DDP."""
 
     def run():
@@ -115,6 +116,10 @@ def test_refuses_the_optimizer_that_adds_noise_on_one_rank(clipping):
         model = gossamer.GossipDataParallel(nn.Linear(8, 1), exact_steps=0, out=None)
         limit = 0.1 if clipping == "flat" else [0.1, 0.1]
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        for _ in range(earlier_steps):
+            model(RECORDS[rank()]).sum().backward()
+            optimizer.step()
+            optimizer.zero_grad()
         private, optimizer = make_private(model, optimizer, clipping=clipping, max_grad_norm=limit)
         with model.gossip:
             private(RECORDS[rank()]).sum().backward()

@@ -56,12 +56,63 @@ def test_refuses_what_combines_values_over_one_machine(size, tmp_path):
 
     def run():
         model, count = mlp(), torch.ones(1)
-        dist.all_reduce(count)  # before and after training, nothing is known about the job
+        dist.all_reduce(count)  # before joining, nothing is known about the job
         train(model, sgd(model), each_step)
+        with raises(f"has {size} of the job's {2 * size} processes", "before finish()", "node_group="):
+            all_reduce(count)
+        with raises("gossip.all_gather() before finish()"):
+            dist.all_gather_object([None] * size, 1)
+        dist.barrier()
+        dist.broadcast(count, 0)
+        return count.item()
+
+    assert on_machines(run, size, tmp_path) == [size] * 2 * size
+
+
+def test_metric_of_the_final_model_covers_the_job_before_finish(tmp_path):
+    def run():
+        model = mlp()
+        with gossamer.join(model, optimizer := sgd(model), exact_steps=0, out=None) as gossip:
+            for step in gossip.steps(3):
+                loss_of(model, step, gossip.rank).backward()
+                optimizer.step()
+            with gossip.averaged_model():
+                mean = gossip.all_reduce(loss_of(model, 9, gossip.rank).item())
+        assert mean == pytest.approx(sum(loss_of(model, 9, shard).item() for shard in range(2)) / 2)
+
+    on_machines(run, 1, tmp_path)
+
+
+@pytest.mark.parametrize("has_variable", [True, False], ids=["WORLD_SIZE", "by hand"])
+def test_refuses_a_default_group_that_is_created_after_joining(has_variable, tmp_path):
+    def reduce_in_new_group(*_):
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+        with raises("has 1 of the job's 2 processes"):
+            all_reduce(torch.ones(1))
+        dist.destroy_process_group()
+
+    def run():
+        dist.destroy_process_group()
+        if not has_variable:
+            for name in "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GOSSAMER_NPROC_PER_NODE":
+                del os.environ[name]
+        model = mlp()
+        train(model, sgd(model), reduce_in_new_group)
+        if has_variable:
+            reduce_in_new_group()
+
+    on_machines(run, 1, tmp_path)
+
+
+def test_next_job_may_declare_that_the_machine_is_meant(tmp_path):
+    def run():
+        model, count = mlp(), torch.ones(1)
+        train(model, sgd(model))
+        train(model, sgd(model), node_group=dist.group.WORLD)
         dist.all_reduce(count)
         return count.item()
 
-    assert on_machines(run, size, tmp_path) == [size**2] * 2 * size
+    assert on_machines(run, 2, tmp_path) == [2] * 4
 
 
 @pytest.mark.long_except("1-join")
@@ -72,11 +123,13 @@ def test_node_group_says_that_the_machine_is_meant(size, place, tmp_path):
         model, node, count = mlp(), gossamer.node_group(), torch.ones(1)
         if place == "join":
             train(model, sgd(model), lambda _: dist.all_reduce(count), node_group=node)
+            dist.all_reduce(count)
         else:
             train(model, sgd(model), lambda _: dist.all_reduce(count, group=node))
+            dist.all_reduce(count, group=node)
         return count.item()
 
-    assert on_machines(run, size, tmp_path) == [size**4] * 2 * size
+    assert on_machines(run, size, tmp_path) == [size**5] * 2 * size
 
 
 class Communicating(torch.optim.SGD):
@@ -93,7 +146,9 @@ def test_optimizers_and_parallelism_may_use_the_world(user, tmp_path):
         if user == "optimizer":
             return train(model, Communicating(model.parameters(), lr=0.1), lr_scale=1)
         model = (shard if user == "fsdp" else replicate)(model, dist.group.WORLD)
-        return train(model, sgd(model))
+        steps = train(model, sgd(model))
+        loss_of(model, 0).backward()  # also after finish()
+        return steps
 
     assert on_machines(run, 2, tmp_path) == [4] * 4
 

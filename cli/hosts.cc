@@ -19,6 +19,7 @@
 #include "base/shell.h"
 #include "base/text_file.h"
 #include "cli/run_command.h"
+#include "cli/topology_variables.h"
 #include "runtime/config/placement.h"
 #include "runtime/control/control.h"
 #include "runtime/control/key.h"
@@ -539,7 +540,7 @@ Result<std::vector<Environment>> variables_of_processes(const TopologySpec& topo
                         gpus_by_local_rank(topology, processes_per_peer, ranks, host.name));
     for (const std::size_t rank : ranks) {
       const PeerSpec& peer = topology.members.at(rank / processes_per_peer);
-      variables[rank].insert(peer.env.begin(), peer.env.end());
+      variables[rank] = given_variables(peer);
       if (!gpus.empty()) variables[rank]["CUDA_VISIBLE_DEVICES"] = fmt::format("{}", fmt::join(gpus, ","));
     }
   }
@@ -550,7 +551,7 @@ Result<Environment> variables_of_node(const TopologySpec& topology, PeerId rank,
                                       std::optional<std::size_t> processes) {
   if (rank >= topology.members.size()) return Environment();
   const PeerSpec& peer = topology.members[rank];
-  Environment variables(peer.env.begin(), peer.env.end());
+  Environment variables = given_variables(peer);
   if (peer.gpus.empty()) return variables;
   if (processes && peer.gpus.size() != *processes)
     return fail(

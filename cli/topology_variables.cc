@@ -3,33 +3,52 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <set>
 
-#include "base/shell.h"
-#include "base/text.h"
+#include "runtime/config/peer_variables.h"
 
 namespace gossamer {
+namespace {
 
-bool is_harmless_variable(std::string_view name, std::string_view value) {
-  // docs/concepts/security.md has the same list.
-  constexpr std::string_view kHarmless[] = {
-      "CUDA_VISIBLE_DEVICES", "GLOO_SOCKET_IFNAME", "MKL_NUM_THREADS",      "NCCL_DEBUG",     "NCCL_IB_HCA",
-      "NCCL_SOCKET_IFNAME",   "OMP_NUM_THREADS",    "OPENBLAS_NUM_THREADS", "UCX_NET_DEVICES"};
-  // A shell script that computes with one of them, as in $((OMP_NUM_THREADS * 2)), evaluates its value.
-  return std::ranges::count(kHarmless, name) > 0 && is_alphanumeric_or(value, "_.,:=^-");
+// The message may end up in a log, so it leaves out the value.
+Failure forbidden_variable(const PeerSpec& peer, const std::string& name) {
+  if (peer.env.at(name) == kUnrecordedValue)
+    return fail(Errc::invalid_argument,
+                fmt::format("peer {1} needs the variable {0}, whose value was not recorded; add --allow-env "
+                            "{0}, and export it or pass the original file with --topology",
+                            name, peer.name));
+  return fail(Errc::invalid_argument,
+              fmt::format("the topology sets {0} for peer {1} to a value that is not known to be harmless, "
+                          "and could run code on your machines; remove it, or add --allow-env {0} if you "
+                          "trust the file (`gossamer topology check FILE` shows the value)",
+                          name, peer.name));
 }
 
+}  // namespace
+
 Result<> check_topology_variables(const TopologySpec& topology, const std::vector<std::string>& allowed) {
+  const Environment environment = process_environment();
+  std::set<std::string> unset;
   for (const PeerSpec& peer : topology.members) {
     for (const auto& [name, value] : peer.env) {
-      if (is_harmless_variable(name, value) || std::ranges::count(allowed, name) > 0) continue;
-      return fail(
-          Errc::invalid_argument,
-          fmt::format("the topology sets {0}={1} for peer {2}, which is not known to be harmless, and could "
-                      "run code on your machines; remove it, or add --allow-env {0} if you trust the file",
-                      name, shell_quote(escape_controls(value, "")), peer.name));
+      if (!is_harmless_variable(name, value) && std::ranges::count(allowed, name) == 0)
+        return forbidden_variable(peer, name);
+      if (value == kUnrecordedValue && !environment.contains(name)) unset.insert(name);
     }
   }
+  for (const std::string& name : unset)
+    fmt::print(stderr,
+               "gossamer: the peers start without {}, whose value was not recorded; to set it, export it or "
+               "pass the original file with --topology\n",
+               name);
   return {};
+}
+
+Environment given_variables(const PeerSpec& peer) {
+  Environment variables;
+  for (const auto& [name, value] : peer.env)
+    if (value != kUnrecordedValue) variables.emplace(name, value);
+  return variables;
 }
 
 Argument allow_env_argument(std::vector<std::string>* allowed) {

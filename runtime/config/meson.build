@@ -10,6 +10,7 @@ config_sources = files(
   'launch_info.cc',
   'option_list.cc',
   'options.cc',
+  'peer_variables.cc',
   'placement.cc',
   'presets.cc',
   'reference.cc',

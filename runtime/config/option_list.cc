@@ -11,6 +11,7 @@
 #include "kernels/quantizer.h"
 #include "runtime/config/composition.h"
 #include "runtime/config/option_values.h"
+#include "runtime/config/peer_variables.h"
 #include "runtime/config/presets.h"
 #include "topologies/family.h"
 #include "topologies/topology_file.h"
@@ -774,7 +775,7 @@ std::vector<YamlEntry> topology_entries(TopologySpec topology, OptionScope scope
   // Where a peer runs concerns only its process, because a replacement may run elsewhere.
   if (scope > OptionScope::process)
     for (PeerSpec& peer : topology.members) peer = {peer.name};
-  auto written = yaml_entries(topology);
+  auto written = yaml_entries(without_private_values(std::move(topology)));
   GOSSAMER_CHECK(written, "the config contains an invalid topology");
   std::vector<YamlEntry> entries;
   for (YamlEntry& entry : *written) {

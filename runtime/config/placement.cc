@@ -9,6 +9,7 @@
 
 #include "runtime/config/launch_info.h"
 #include "runtime/config/options.h"
+#include "runtime/config/peer_variables.h"
 #include "runtime/control/net/addresses.h"
 
 namespace gossamer {
@@ -41,13 +42,15 @@ std::string selected_gpu(std::size_t local_rank, const Environment& environment)
 Result<> check_variables(std::span<const PeerSpec> peers, PeerId rank, const Environment& environment) {
   constexpr const char* kRemedy = "start the peers with `gossamer run --topology FILE`";
   const PeerSpec& self = peers[rank];
-  for (const auto& [name, value] : self.env)
+  for (const auto& [name, value] : self.env) {
+    if (value == kUnrecordedValue) continue;
     if (const auto found = environment.find(name); found == environment.end() || found->second != value)
       return fail(
           Errc::invalid_argument,
           fmt::format("the topology sets {0} for peer {1}, but its process has another value; {2}, or "
                       "export {0} yourself",
                       name, self.name, kRemedy));
+  }
   if (self.gpus.empty()) return {};
   std::size_t position = 0;
   for (const PeerSpec& other : peers.first(rank))

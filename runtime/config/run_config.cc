@@ -832,6 +832,7 @@ Result<> check_values(const OverrideLayer& layer) {
   return document.finish();
 }
 
+// Anybody may get this text, so it lacks the values of private variables; see peer_variables.h.
 std::string to_yaml(const RunConfig& run) {
   return yaml_mapping(entries_in_scope(run, OptionScope::process));
 }

@@ -8,6 +8,7 @@
 #include "base/random.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/peer_variables.h"
 #include "runtime/group/data_plane/config_fields.h"
 #include "runtime/group/group.pb.h"
 #include "topologies/family.h"
@@ -44,7 +45,8 @@ Result<ExchangeOptions> with_topology(ExchangeOptions options, const TopologySpe
                             spec.peers, options.topology.peers));
   if (is_function(spec))
     return fail(Errc::invalid_argument, "expected a graph; a topology function can only be set when joining");
-  if (std::ranges::any_of(spec.members, &PeerSpec::is_placed) && spec.members != options.topology.members)
+  if (std::ranges::any_of(spec.members, &PeerSpec::is_placed) &&
+      without_private_values(spec).members != without_private_values(options.topology).members)
     return fail(Errc::invalid_argument,
                 "the hosts and ports of the peers cannot change during a run; remove them from the topology");
   options.topology = spec;
@@ -189,7 +191,7 @@ Result<> TopologyUpdater::set(const TopologySpec& spec) {
   std::string yaml;
   wire::TopologyChoice own;
   if (graph) {
-    yaml = to_yaml(spec).value();
+    yaml = to_yaml(without_private_values(spec)).value();  // checkpoints contain it
     own.set_fingerprint(fingerprint("topology", yaml).value);
     own.set_round(data_.stats().next_round);
   }

@@ -147,6 +147,37 @@ def test_peers_get_their_gpus_and_variables():
     assert "name: a-1" in Path("run/run.yaml").read_text()
 
 
+def test_values_of_allowed_variables_are_not_recorded():
+    secret = "s3cret-value"
+    peer = {"env": {"TOKEN": secret, "NCCL_DEBUG": "VERSION"}}
+    Path("private.yaml").write_text(json.dumps({"peers": [peer, "b"], "family": "ring"}))
+    allow, saves = ["--allow-env", "TOKEN", "--verbose"], ["--set", "checkpoint.every=5 steps"]
+
+    def run(steps, *args, **options):
+        result = gossamer("run", "--set", f"trainer.steps={steps}", *args, **options)
+        assert secret not in result.stdout + result.stderr
+        for path in filter(Path.is_file, Path("run").rglob("*")):
+            assert secret.encode() not in path.read_bytes(), path
+        return result.stderr
+
+    run(10, "private.yaml", "--out", "run", status=2)
+    run(10, "private.yaml", "--out", "run", *allow, *saves)
+    assert "NCCL_DEBUG: VERSION" in Path("run/run.yaml").read_text()
+
+    assert "add --allow-env TOKEN" in run(20, "run", "--resume", status=2)
+    assert "start without TOKEN" in run(20, "run", "--resume", *allow)
+    assert "without TOKEN" not in run(30, "run", "--resume", *allow, TOKEN=secret)
+    log = run(40, "run", "--resume", "--topology", "private.yaml", *allow)
+    assert "without TOKEN" not in log and "step 30" in log
+
+
+def test_peers_inherit_a_variable_that_was_not_recorded():
+    Path("saved.yaml").write_text("{peers: [{env: {TOKEN: <not recorded>}}], family: complete}")
+    command = "run", "--allow-env", "TOKEN", "saved.yaml", "--", "sh", "-c", 'echo "[${TOKEN-unset}]"'
+    assert "[unset]" in gossamer(*command).stdout
+    assert "[exported]" in gossamer(*command, TOKEN="exported").stdout
+
+
 @pytest.mark.parametrize(
     ("peers", "args", "message"),
     [

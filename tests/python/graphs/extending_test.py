@@ -178,6 +178,27 @@ class TestSetTopology:
         simulate(lambda: run(3))
         assert_identical(simulate(lambda: run(5)), expected)
 
+    def test_checkpoint_lacks_private_variables(self, tmp_path, monkeypatch):
+        monkeypatch.setenv("TOKEN", "s3cret-value")
+        peers = [{"name": name, "env": {"TOKEN": "s3cret-value"}} for name in "abc"]
+
+        def run(out):
+            model = mlp()
+            optimizer = sgd(model)
+            ring = {"peers": peers, "family": "ring"}
+            with join(model, optimizer, "d-psgd", topology=ring, out=tmp_path / out) as gossip:
+                gossip.resume(tmp_path / "saved")
+                if gossip.step == 0:
+                    gossip.set_topology({"peers": peers, "family": "path"})
+                train(model, optimizer, 1, gossip.step)
+                gossip.save(tmp_path / "saved")
+                return gossip.step
+
+        assert launch(run, 3, "first") == [1] * 3
+        for path in tmp_path.rglob("*"):
+            assert path.is_dir() or b"s3cret" not in path.read_bytes(), path
+        assert launch(run, 3, "second") == [2] * 3
+
     @pytest.mark.long_except("default-first")
     @pytest.mark.parametrize("switch_at", [0, 1, 4], ids=["first", "exact start", "gossip"])
     @pytest.mark.parametrize(

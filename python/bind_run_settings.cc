@@ -43,6 +43,9 @@ void bind_run_settings(nb::module_& module) {
       "stop_timeout_s", [](RunSettings& self) { return seconds(self.config().timeouts.stop); },
       "The seconds that a process has to save and exit after a stop request.");
   type.def_prop_ro(
+      "heartbeat_timeout_s", [](RunSettings& self) { return seconds(self.config().timeouts.heartbeat); },
+      "The seconds after which a silent process counts as lost.");
+  type.def_prop_ro(
       "accepts_changed_job", [](RunSettings& self) { return self.config().checkpoint.accept_changed_job; },
       "The setting ``checkpoint.accept_changed_job``.");
   type.def_prop_ro(

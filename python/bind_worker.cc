@@ -98,6 +98,8 @@ void bind_steps(nb::class_<PythonWorker>& type) {
         return seconds(self.extend_hang_timeout(from_seconds(extension_s)));
       },
       "extension_s"_a, "Adds seconds to ``timeouts.hang``, and returns the previous extension.");
+  type.def("withdraw", &PythonWorker::withdraw, "reason"_a,
+           "Lets an elastic run continue without this peer, unless another thread is in a call.");
   type.def(
       "raise_out_of_memory",
       [](PythonWorker& self, const std::string& cause) {

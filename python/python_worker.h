@@ -11,6 +11,7 @@
 #include <pthread.h>
 
 #include <chrono>
+#include <thread>
 
 #include "python/binding.h"
 #include "python/python_state.h"
@@ -97,6 +98,15 @@ class PythonWorker {
     Worker& target = busy_ ? *script_->worker : worker();
     return target.extend_hang_timeout(extension);
   }
+  // Makes the other members of an elastic run continue without this peer, which then counts as evicted. Any
+  // thread may call it, and so may a node's collective. Does nothing while another thread is in a call,
+  // because that one may use the session, or hold its lock while it waits for the GIL.
+  void withdraw(const std::string& reason) const {
+    const bool is_free = caller_ == std::thread::id() || caller_ == std::this_thread::get_id();
+    if (!is_free || !script_ || !script_->worker->joined()) return;
+    Group& group = script_->worker->session().group();
+    if (group.member_count() > 1) group.isolate(reason);
+  }
   // A framework saves its checkpoints also in a signal handler, and after close().
   JobDescription describe_job() const { return script_ ? script_->worker->job().describe() : closed_job_; }
   PythonState& state() { return state_; }
@@ -115,7 +125,10 @@ class PythonWorker {
   auto call_unchecked(const Function& function) {
     Worker& target = *script().worker;
     busy_ = true;
-    const auto clear = [](bool* flag) { *flag = false; };
+    const auto clear = [this, outer = std::exchange(caller_, std::this_thread::get_id())](bool* flag) {
+      *flag = false;
+      caller_ = outer;
+    };
     const std::unique_ptr<bool, decltype(clear)> guard(&busy_, clear);
     return call_runtime([&] { return script_->log->peer_names().apply(function(target)); });
   }
@@ -156,7 +169,8 @@ class PythonWorker {
   }
 
   const unsigned fork_depth_ = fork_depth();
-  bool busy_ = false;  // protected by the GIL
+  bool busy_ = false;       // protected by the GIL
+  std::thread::id caller_;  // likewise; the thread that is in a call, also during call_back()
   std::string closed_reason_;
   JobDescription closed_job_;
   nb::object local_all_gather_;

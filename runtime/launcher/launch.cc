@@ -122,6 +122,11 @@ std::vector<pid_t> wrapped_peers(const Child& child) {
   return running;
 }
 
+// Whether the child or one of the processes that it wraps, such as those of a node, is suspended.
+bool has_paused_process(const Child& child) {
+  return is_paused(child.pid) || std::ranges::any_of(wrapped_peers(child), is_paused);
+}
+
 // Returns false if the child has no such peers.
 bool signal_wrapped_peers(const Child& child, int signal) {
   const std::vector<pid_t> peers = wrapped_peers(child);
@@ -690,7 +695,7 @@ void Launcher::handle_success(std::size_t index, const Child& child) {
   finished_ = true;
   for (Child& other : children_) {
     other.restart_at.reset();
-    if (!options_.user_program || !other.alive || !is_paused(other.pid)) continue;
+    if (!options_.user_program || !other.alive || !has_paused_process(other)) continue;
     other.paused = true;
     kill(other);
   }

@@ -4,11 +4,9 @@ import contextlib
 import datetime
 import enum
 import itertools
-import logging
 import os
 import socket
 import struct
-import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator
@@ -20,7 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from .._core import ErrorCode, exit_code
+from .._core import ErrorCode
 from .._runtime.errors import ConfigError, Error, PeerLostError, from_core
 from .node_messages import Gathering, GlooChannel, GlooGathering, MessageChannel, share_memory, start_gather
 from .serialization import dumps, loads
@@ -135,6 +133,8 @@ class NodeCollectives:
 
     Attributes:
         rank: The local rank of this process.
+        pids: The IDs of the processes that this one can see, by their ``ranks``.
+        while_waiting: Called several times per second during a long wait for the others.
     """
 
     def __init__(self, tensors: Any, messages: Any, ranks: list[int], owned: bool) -> None:
@@ -142,7 +142,8 @@ class NodeCollectives:
         self.ranks, self.rank, self.size = ranks, messages.rank(), len(ranks)
         self._message_backend = _backend_for(messages, torch.device("cpu"))
         self._section = _NO_SECTION
-        self._pids: dict[int, int] = {}
+        self.pids: dict[int, int] = {}
+        self.while_waiting: Callable[[], None] = lambda: None
         self._unfinished: dict[Any, Any] = {}  # the backend of each work that _wait() has yet to complete
         self._channel: MessageChannel = GlooChannel(messages)
         self._latest: Gathering | None = None  # of that channel
@@ -153,9 +154,9 @@ class NodeCollectives:
         self._stop_addresses = {address for _, _, address in processes} - {self._stop_notices.address}
         for rank, (pid, theirs, _) in zip(ranks, processes, strict=True):
             if theirs == namespace:
-                self._pids[rank] = pid
-        if len(self._pids) == self.size:
-            pids = list(self._pids.values())
+                self.pids[rank] = pid
+        if len(self.pids) == self.size:
+            pids = list(self.pids.values())
             self._channel = share_memory(pids, self.rank, self.all_gather) or self._channel
 
     def close(self, aborted: bool) -> None:
@@ -319,13 +320,13 @@ class NodeCollectives:
 
     def find_exited(self) -> PeerLostError | None:
         """Returns an error that names the node's processes on this host that have exited, if any have."""
-        exited = [f"rank {rank} (pid {pid})" for rank, pid in self._pids.items() if not _alive(pid)]
+        exited = [f"rank {rank} (pid {pid})" for rank, pid in self.pids.items() if not _alive(pid)]
         if not exited:
             return None
         return PeerLostError(f"this node cannot continue: {' and '.join(exited)} exited")
 
     def _has_suspended_process(self) -> bool:
-        return any(_process_state(pid) == "T" for pid in self._pids.values())
+        return any(process_state(pid) == "T" for pid in self.pids.values())
 
     def _begin_collective(self, message: bytes = b"") -> tuple[Gathering, list[int]]:
         """Waits until all processes are about to run a collective. Also returns the sizes of the messages."""
@@ -403,11 +404,12 @@ class NodeCollectives:
         try:
             self._unfinished.setdefault(work, self._message_backend)
             while not _completes_soon(work):
+                self.while_waiting()
                 # A late process's own watchdog decides whether it hangs, unless that is suspended with it.
                 if not self._has_suspended_process():
                     with while_late():
                         while not (_completes_soon(work) or self._has_suspended_process()):
-                            pass
+                            self.while_waiting()
             self._unfinished.pop(work, None)
         except BaseException as error:
             self._cancel_unfinished()
@@ -428,32 +430,6 @@ class NodeCollectives:
             if lost:
                 raise lost from error
             raise
-
-
-class SiblingWatch:
-    """Ends this process soon after another one of its node has exited, unless it notices that by itself.
-
-    It may be blocked in a collective of NCCL, which does not fail. It would still send heartbeats, and all
-    other members of an elastic run would wait for its slice.
-    """
-
-    _INTERVAL_S = 0.2
-    _GRACE_S = 2.0
-
-    def __init__(self, group: NodeCollectives) -> None:
-        self._group = group
-        self._stopped = threading.Event()
-        threading.Thread(target=self._watch, name="gossamer-siblings", daemon=True).start()
-
-    def stop(self) -> None:
-        self._stopped.set()
-
-    def _watch(self) -> None:
-        while not self._stopped.wait(self._INTERVAL_S):
-            lost = self._group.find_exited()
-            if lost and not self._stopped.wait(self._GRACE_S):
-                logging.getLogger("gossamer").error("gossamer: %s", lost)
-                os._exit(exit_code(ErrorCode.PEER_GONE))
 
 
 def _backend_for(group: Any, device: torch.device) -> Any:
@@ -499,7 +475,7 @@ def _broadcast(group: Any, tensor: Tensor, root: int) -> Any:
     return group.broadcast([tensor], options)
 
 
-def _process_state(pid: int) -> str:
+def process_state(pid: int) -> str:
     """Returns the letter that ``ps`` shows, or "X" if the process is gone."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
@@ -509,4 +485,4 @@ def _process_state(pid: int) -> str:
 
 
 def _alive(pid: int) -> bool:
-    return _process_state(pid) not in "ZX"  # a zombie has exited, but its parent has not noticed yet
+    return process_state(pid) not in "ZX"  # a zombie has exited, but its parent has not noticed yet

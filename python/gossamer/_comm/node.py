@@ -30,6 +30,7 @@ from .._core import (
     NodeListeners,
     Options,
     Reporter,
+    RunSettings,
     Worker,
     launch_info,
     load_rdma_libraries,
@@ -40,12 +41,13 @@ from .._runtime import torch_ports
 from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError, PeerLostError
 from .._runtime.peer import reject_in_simulation
-from .local_group import NodeCollectives, SiblingWatch, machine_identity
+from .local_group import NodeCollectives, machine_identity
 from .parameters import trainable_parameters
 from .patches import hide_gpu_from_nccl
 from .placement import copy_model, order_by_host
 from .segment_gather import SegmentGather
 from .shards import ShardMap
+from .sibling_watch import SiblingWatch
 from .tensors import is_sharded, slice_segments
 
 Layout = list[tuple[str, tuple[int, ...]]]
@@ -522,9 +524,11 @@ class Node:
         try:
             worker = Worker(options, self.group.all_gather_bytes)
         except BaseException:
-            self.begin_leaving()
+            if self._watch:
+                self._watch.close()
             raise
-        if self.elastic:
+        if self._watch:
+            self._watch.watch_for_freezes(RunSettings(worker).heartbeat_timeout_s, worker.withdraw)
             peers = Group(worker)
             self._number_processes(peers.rank, peers.size)
         if self.shards:
@@ -550,7 +554,7 @@ class Node:
     def begin_leaving(self) -> None:
         """From now on, the other processes of the node may exit."""
         if self._watch:
-            self._watch.stop()
+            self._watch.allow_exits()
 
     @property
     def other_has_stopped(self) -> bool:
@@ -573,7 +577,8 @@ class Node:
 
     def close(self, aborted: bool) -> None:
         """Removes the hooks and releases the connections."""
-        self.begin_leaving()
+        if self._watch:
+            self._watch.close()
         self._hooks.close()
         self.group.close(aborted)
 

@@ -121,6 +121,17 @@ def test_wait_after_an_early_exit_is_explained(monkeypatch):
 
 
 @pytest.mark.long
+def test_elastic_job_ends_without_a_node_whose_process_stays_frozen(start):
+    flags = "--peers 3 --out out --set membership.mode=elastic --set timeouts.heartbeat=5s"
+    launcher = start(flags, sys.executable, "train.py", "30")
+    frozen = psutil.Process(int(next_line(launcher, "step 5 of rank 5").split()[-1]))
+    frozen.suspend()
+    output = launcher.communicate()[0]
+    assert launcher.returncode == 0 and "step 29 of rank 0" in output, output
+    assert Path("out/model.safetensors").exists()
+
+
+@pytest.mark.long
 def test_suspended_process_fails_both_machines(start):
     flags = "--peers 2 --out out --set timeouts.hang=10s --set timeouts.heartbeat=5s"
     with reserve_port() as holder:

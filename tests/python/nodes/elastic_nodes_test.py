@@ -547,6 +547,20 @@ def test_eviction_of_one_process_during_an_evaluation(nodes):
     assert Path("kept-4").exists() == Path("kept-5").exists()
 
 
+@pytest.mark.long_except("True-5")
+@pytest.mark.parametrize(("sharded", "process"), [(True, 5), (False, 5), (False, 0)])
+def test_others_continue_while_one_process_of_a_node_is_frozen(nodes, sharded, process):
+    """With a sharded model, its sibling waits in a collective of the script."""
+    nodes.launch(3, sharded=sharded, timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})
+    os.kill(nodes.processes[process].pid, signal.SIGSTOP)
+    steps = len(history(2))
+    wait_until(lambda: len(history(2)) > steps + 10)
+    os.kill(nodes.processes[process].pid, signal.SIGCONT)
+    nodes.wait_for_nodes(0, 1, 2)
+    nodes.finish()
+    assert_never_restarted(nodes, 1)
+
+
 @pytest.mark.long
 def test_node_keeps_its_state_after_a_short_suspension(nodes):
     nodes.launch(3, log="log", timeouts={"heartbeat_interval": "200 ms", "heartbeat": "5 s"})

@@ -104,6 +104,7 @@ class TensorCombiner:
         singular: set[str],
         bases: Bases | None = None,
         buffers: Collection[str] = (),
+        others: Collection[str] = (),
     ) -> Iterator[tuple[Tensor, Tensor]]:
         """Yields each tensor that differs between processes, with the value that all of them should use.
 
@@ -114,8 +115,23 @@ class TensorCombiner:
             bases: Allows 8-bit differences on a slow link. None keeps full precision.
             buffers: The names of the tensors that keep it anyway. A variance, for example, could otherwise
                 become negative.
+            others: The names of the tensors of other modules, to which ``source`` does not apply.
         """
         names, root = self._find_differences(tensors, strict=False)
+        own, of_others = [n for n in names if n not in others], [n for n in names if n in others]
+        yield from self._combine_differing(tensors, own, root, source, singular, bases, buffers)
+        yield from self._combine_differing(tensors, of_others, root, None, singular, bases, buffers)
+
+    def _combine_differing(
+        self,
+        tensors: dict[str, Tensor],
+        names: list[str],
+        root: int,
+        source: int | None,
+        singular: set[str],
+        bases: Bases | None,
+        buffers: Collection[str],
+    ) -> Iterator[tuple[Tensor, Tensor]]:
         if not names:
             return
         copied = set(names)

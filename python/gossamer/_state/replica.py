@@ -4,7 +4,7 @@ import contextlib
 import copy
 import warnings
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -21,13 +21,11 @@ from .._comm.tensors import (
     storage_users,
 )
 from .._optim.copies import Mode, WeightCopies, swap_modes
-from .._runtime.classes import is_instance
 from .._runtime.errors import ConfigError
 from .averaging import Bases, TensorCombiner, is_copied, is_mask, singular_vectors
 from .backup import Backup
+from .pretrained_files import has_adapters
 from .swap import StateDictViews, Swap
-
-_PEFT_LAYER = "peft.tuners.tuners_utils.BaseTunerLayer"
 
 
 class ModelReplica:
@@ -37,6 +35,7 @@ class ModelReplica:
         copies: The optimizers' copies of the weights, which are averaged with the model.
         unique_frozen: Frozen parameters that the script cannot recreate, so they must be saved.
         frozen_checksums: Checksums of the frozen parameters after joining.
+        is_final: Whether the model is the result of the run.
     """
 
     def __init__(self, comm: Communicator, copies: WeightCopies) -> None:
@@ -44,6 +43,7 @@ class ModelReplica:
         self.copies = copies
         self.unique_frozen: set[str] = set()
         self.frozen_checksums: dict[str, int] = {}
+        self.is_final = False
         self._combiner = TensorCombiner(comm)
         self._bases: weakref.WeakKeyDictionary[nn.Module, Bases] = weakref.WeakKeyDictionary()
         self._swapped: Swap | None = None  # holds the local values while the averaged model is active
@@ -92,7 +92,7 @@ class ModelReplica:
 
     def omissible_parameters(self) -> set[str]:
         """Like ``omitted_parameters()``, but does not look for recent modifications."""
-        if self._comm.world_size == 1 and not any(is_instance(m, _PEFT_LAYER) for m in self._model.modules()):
+        if self._comm.world_size == 1 and not has_adapters(self._model):
             return set()  # only a comparison between processes reveals a random initialization
         omitted = self._flat.frozen.keys() - self.unique_frozen
         omitted_size = sum(self._flat.frozen[name].numel() for name in omitted)
@@ -325,11 +325,27 @@ class ModelReplica:
             self._modes = swap_modes(self._modes)
             self._flat.write()
 
-    def finalize(self, source: int | None) -> None:
-        """Collective: adopts the worker's final vector, and combines the other tensors in the same way."""
+    def finalize(self, source: int | None, averages: Mapping[str, nn.Module]) -> None:
+        """Collective: adopts the worker's final vector, and combines the other tensors in the same way.
+
+        Args:
+            source: The peer that has the final model, or None if that is the average.
+            averages: Other modules to average. One that some process lacks stays as it is.
+        """
         self._comm.pull_model()
-        for tensor, value in self._combine_untrained(source):
+        own = {id(tensor) for tensor in (*self._model.parameters(), *self._model.buffers())}
+        others: dict[str, Tensor] = {}
+        singular = self._singular_vectors()
+        for prefix, module in averages.items():
+            named = *module.named_parameters(), *module.named_buffers()
+            others |= {f"{prefix}/{name}": tensor for name, tensor in named if id(tensor) not in own}
+            singular |= {f"{prefix}/{name}" for name in singular_vectors(module)}
+        tensors = self._untrained() | others
+        with torch.inference_mode(False):
+            combined = list(self._combiner.combine(tensors, source, singular, None, self.buffers(), others))
+        for tensor, value in combined:
             assign(tensor, value)
+        self.is_final = True
 
     def average_module(self, module: torch.nn.Module) -> None:
         """Collective: averages the parameters and buffers of another module in place."""

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
+from torch.optim.swa_utils import AveragedModel
 
 from .._comm.communicator import Communicator
 from .._comm.forms import Forms
@@ -228,6 +229,15 @@ class TrainingState:
 
     def modules_by_name(self) -> dict[str, nn.Module]:
         return {name: value for name, value in self._objects.items() if isinstance(value, nn.Module)}
+
+    def averaged_models(self) -> dict[str, nn.Module]:
+        """Returns each ``AveragedModel`` in the modules that belong to the job."""
+        return {
+            path: part
+            for name, module in self.modules_by_name().items()
+            for path, part in module.named_modules(prefix=name)
+            if isinstance(part, AveragedModel) and name not in self._registered.of_rank
+        }
 
     def read_saved_tensors(self) -> None:
         """Touches the tensors that a checkpoint would save of the script's objects, for an observer."""

@@ -17,6 +17,7 @@ from .._optim.moments import known_moments, known_momentum
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime.errors import ConfigError
 from .optimizer_state import keep_only_groups
+from .pretrained_files import placeholder_names
 from .replica import ModelReplica
 
 # Tensors of other types are stored as bytes.
@@ -159,8 +160,11 @@ class StoredForm:
             omitted = set.intersection(*self._comm.node.all_gather(omitted))
         self._flat.reshard()
         seen = {id(self._flat.frozen[name]) for name in omitted}
-        headers = []
-        tensors: list[Tensor] = []
+        placeholders = placeholder_names(self._flat.model, seen) if seen and self._replica.is_final else []
+        if placeholders is None:
+            seen, placeholders = set(), []
+        headers = [(name, "F32", [0]) for name in placeholders]
+        tensors = [torch.empty(0, dtype=torch.float32, device="cpu") for _ in placeholders]
         for name, value in self._flat.model.state_dict(keep_vars=True).items():
             if not isinstance(value, Tensor) or id(value) in seen:
                 continue

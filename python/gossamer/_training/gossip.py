@@ -725,8 +725,9 @@ class Gossip:
         """Collective: averages a copy of the model, such as its EMA, over all peers in place.
 
         A moving average tracks the local model, so it differs between peers. Call this before evaluating or
-        exporting it, and before ``finish()``. The result equals the moving average of the averaged model.
-        On a slow link, each call after the first sends 8-bit differences, as ``averaged_model()`` does.
+        exporting it, and before ``finish()``, which averages only a registered ``AveragedModel`` by itself.
+        The result equals the moving average of the averaged model. On a slow link, each call after the first
+        sends 8-bit differences, as ``averaged_model()`` does.
 
         Args:
             module: A module with the same structure on all processes. Integer buffers come from rank 0.
@@ -1289,7 +1290,8 @@ class Gossip:
 
         All processes must call it, but they may have taken different numbers of steps. It writes the report
         and ``model.safetensors`` to the output directory, and returns only once a peer has that file on disk.
-        Further calls do nothing.
+        It also averages each registered ``AveragedModel`` of the job, as ``average_module()`` does. Further
+        calls do nothing.
 
         Raises:
             Error: No peer can write the file. The model has its final values nevertheless.
@@ -1335,7 +1337,7 @@ class Gossip:
         self._comm.push_model()
 
     def _combine_buffers(self, source: int | None) -> None:
-        self._replica.finalize(source)
+        self._replica.finalize(source, self._state.averaged_models())
         self._steps.evaluations.is_final = True
 
     def _export(self) -> None:

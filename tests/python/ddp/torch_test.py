@@ -745,6 +745,38 @@ def test_average_module_matches_average_of_averaged_models():
     launch(run, 3)
 
 
+@pytest.mark.long_except("d-psgd")
+@pytest.mark.parametrize("algorithm", ["d-psgd", "all-reduce"])
+def test_finish_averages_the_registered_averages_of_the_job(algorithm):
+    def run():
+        model = mlp(norm=True)
+        optimizer = sgd(model)
+        names = "job", "listed", "rank", "unregistered", "only on rank 0"
+        averages = {name: torch.optim.swa_utils.AveragedModel(model, use_buffers=True) for name in names}
+        teacher = copy.deepcopy(model)
+        with join(model, optimizer, algorithm) as gossip:
+            gossip.register_state(ema=averages["job"], others=[averages["listed"], teacher])
+            gossip.register_state(own=averages["rank"], owner="rank")
+            if gossip.rank == 0:
+                gossip.register_state(lone=averages["only on rank 0"])
+            for step in range(3):
+                train(model, optimizer, 1, step)
+                for average in averages.values():
+                    average.update_parameters(model)
+            nn.init.constant_(next(teacher.parameters()), gossip.rank)
+            local = copy.deepcopy(averages["job"].state_dict())
+        assert (next(teacher.parameters()) == gossip.rank).all()
+        return local, {name: average.state_dict() for name, average in averages.items()}
+
+    results = launch(run, 3)
+    mean = {}
+    for key, value in results[0][0].items():
+        mean[key] = (sum(local[key].double() for local, _ in results) / 3).to(value.dtype)
+    for local, final in results:
+        for name, state in final.items():
+            assert_close(dict(state), mean if name in ("job", "listed") else dict(local))
+
+
 def test_shared_memory_is_exchanged():
     """Sending a state dict to another process also moves the parameters to shared memory."""
 

@@ -34,6 +34,7 @@ from ._common import (
     pretrained_name,
     training_passes,
 )
+from ._requeue import Requeue
 
 __all__ = ["GossipStrategy"]
 
@@ -141,7 +142,9 @@ class GossipStrategy(DDPStrategy):
         self._validation = contextlib.ExitStack()
         self._loaded_path: StrPath = ""
         self._in_signal_handler = False
+        self._requeue: Requeue | None = None  # if Lightning would requeue the job on Slurm's signal
         self._job: FrameworkGossip.Job | None = None
+        self._has_job = False  # whether this fit() has opened one, which may have ended
         self._unnamed: list[ModelCheckpoint] = []  # the callbacks that the script has given no dirpath
         self._has_directory = False  # whether they have been given one, which a later fit() keeps
         self._resumed_random: tuple[int, dict[str, Any]] | None = None  # a resumed epoch and its generators
@@ -183,12 +186,37 @@ class GossipStrategy(DDPStrategy):
             self._override(
                 trainer._checkpoint_connector, "restore_optimizers_and_schedulers", self._restore_optimizers
             )
-        if trainer.state.fn != "fit" or not savers or tunes or has_own_checkpoints(self._settings):
+        if trainer.state.fn != "fit":
             return
-        self._make_resumable(trainer, savers)
+        slurm = self.cluster_environment
+        if isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue:
+            self._requeue = Requeue(trainer)
+            self._override(trainer._signal_connector, "_slurm_sigusr_handler_fn", self._on_requeue_signal)
+        if has_own_checkpoints(self._settings):
+            return
+        self._override(trainer.fit_loop.epoch_loop, "advance", functools.partial(self._advance, trainer))
+        if savers and not tunes:
+            self._make_resumable(trainer, savers)
+
+    def _on_requeue_signal(self, original: Any, *args: Any) -> None:
+        gossip = self.gossip
+        can_save = gossip and gossip.active and (not gossip.standalone or has_own_checkpoints(self._settings))
+        if gossip and can_save and self._requeue:
+            self._requeue.postpone(gossip)
+        else:
+            original(*args)
+
+    def _advance(self, trainer: Any, original: Any, fetcher: Any) -> None:
+        """Lets a stop request take effect before a step, if there may be a checkpoint to save."""
+        used = trainer.fit_loop.epoch_loop.batch_progress.current.ready
+        gossip, begins_step = self.gossip, used % trainer.accumulate_grad_batches == 0
+        if gossip and begins_step and (self._job or (self._requeue and not gossip.standalone)):
+            self._boundary = _Boundary(trainer)
+            gossip.stop_if_requested(lambda: self._save_to_stop(trainer))
+        original(fetcher)
 
     def _make_resumable(self, trainer: Any, savers: list[ModelCheckpoint]) -> None:
-        """Overrides the parts of ``fit()`` that choose a checkpoint, run the loop, and begin a step."""
+        """Overrides the parts of ``fit()`` that choose a checkpoint, run the loop, and begin an epoch."""
         named = None if savers[0] in self._unnamed else savers[0].dirpath
         if not named and trainer.default_root_dir != os.getcwd():
             named = trainer.default_root_dir
@@ -197,7 +225,7 @@ class GossipStrategy(DDPStrategy):
             place = os.fspath(savers[0].dirpath or "")
             if "://" not in f"{place}{requested}" and not trainer.fast_dev_run:
                 self._job = self._open_job(trainer, named, savers, requested)
-                requested = self._job.checkpoint
+                self._has_job, requested = True, self._job.checkpoint
             original(requested, *args, **kwargs)
 
         def run(original: Any, epochs: int | None = trainer.max_epochs) -> None:
@@ -207,17 +235,9 @@ class GossipStrategy(DDPStrategy):
             else:
                 original()
 
-        def advance(original: Any, fetcher: Any) -> None:
-            used = trainer.fit_loop.epoch_loop.batch_progress.current.ready
-            if self._job and self.gossip and used % trainer.accumulate_grad_batches == 0:
-                self._boundary = _Boundary(trainer)
-                self.gossip.stop_if_requested(lambda: self._save_to_stop(trainer))
-            original(fetcher)
-
         self._override(trainer._checkpoint_connector, "restore_callbacks", self._restore_callbacks)
         self._override(trainer._checkpoint_connector, "_restore_modules_and_callbacks", restore)
         self._override(trainer.fit_loop, "run", run)
-        self._override(trainer.fit_loop.epoch_loop, "advance", advance)
         self._override(trainer.fit_loop.epoch_loop, "on_run_start", self._begin_epoch)
 
     def _override(self, owner: Any, name: str, function: Callable[..., None]) -> None:
@@ -359,7 +379,7 @@ class GossipStrategy(DDPStrategy):
         boundary = self._boundary
         if not boundary:
             return False
-        if not self._job:  # it has saved the end of its loop
+        if self._has_job and not self._job:  # it has saved the end of its loop
             return True
 
         def write(path: str) -> None:
@@ -373,7 +393,11 @@ class GossipStrategy(DDPStrategy):
                 plugin = plugin.checkpoint_io
             plugin.save_checkpoint(checkpoint, path)
 
-        return self._job.save_alone(boundary.step, boundary.epochs, self._division(trainer), write)
+        if self._job:
+            return self._job.save_alone(boundary.step, boundary.epochs, self._division(trainer), write)
+        if self._requeue:
+            self._requeue.run_alone(write)
+        return False
 
     def _add_job_record(self, checkpoint: dict[str, Any]) -> None:
         if self.gossip and "optimizer_states" in checkpoint:  # weights alone cannot be resumed
@@ -383,9 +407,20 @@ class GossipStrategy(DDPStrategy):
         trainer.save_checkpoint(Path(trainer.checkpoint_callback.dirpath, "resume.ckpt"))
 
     def _save_to_stop(self, trainer: Any) -> None:
-        assert self._job
-        self._save_job(trainer)
-        self._job.report_stop()
+        """Collective: saves the checkpoint of a stop, and requeues the job if Slurm has asked any peer."""
+        assert self.gossip
+        job, requeue = self._job, self._requeue
+        if requeue and any(self.gossip.all_gather(requeue.is_pending)):
+            requeue.run()  # before any process exits, which may make Slurm kill rank 0
+            if job and job.saved_step != trainer.global_step:  # it records only local files
+                self._save_job(trainer)
+        elif job:
+            self._save_job(trainer)
+        else:  # like any loop without checkpoints, each peer keeps its weights
+            self.gossip.request_stop()
+            raise SystemExit(128 + signal.SIGTERM)
+        if job:
+            job.report_stop()
 
     def _end_job(self, trainer: Any) -> None:
         """Collective: saves the end of the loop, unless a callback has done so."""
@@ -505,7 +540,7 @@ class GossipStrategy(DDPStrategy):
         return no_sync(self.gossip)
 
     def on_train_start(self) -> None:
-        """Starts a standalone loop, and prepares for the checkpoint that Slurm's signal triggers."""
+        """Starts a standalone loop, and prepares for Slurm's signal."""
         if not self._running:  # tuners run the training loop several times in one fit()
             self.configure_ddp()
         gossip = self._running
@@ -527,7 +562,7 @@ class GossipStrategy(DDPStrategy):
             )
 
     def _wrap_requeue_handler(self) -> None:
-        """Keeps the checkpoint that Lightning saves on Slurm's signal from running collectives."""
+        """Keeps a checkpoint that the script's own handler of Slurm's signal saves free of collectives."""
         slurm = self.cluster_environment
         if not (isinstance(slurm, SLURMEnvironment) and slurm.auto_requeue and slurm.requeue_signal):
             return
@@ -610,8 +645,11 @@ class GossipStrategy(DDPStrategy):
 
     def teardown(self) -> None:
         """Finishes the run if the training loop was skipped."""
+        if self._requeue:  # the peers could not stop together, or have saved in Gossamer's format
+            self._requeue.run_alone()
         self._overrides.close()
-        self._job = self._boundary = self._resumed_random = None
+        self._job = self._boundary = self._resumed_random = self._requeue = None
+        self._has_job = False
         self._finish()
         super().teardown()
 
@@ -670,6 +708,9 @@ class _RunCallback(Callback):
         self._strategy._average_callback_models()
         self._strategy._end_job(trainer)
         self._strategy._finish()
+        requeue = self._strategy._requeue
+        if requeue and requeue.is_pending:  # the signal came too late for a stop
+            requeue.run()
 
     def on_exception(self, trainer: Trainer, pl_module: Any, exception: BaseException) -> None:
         # Leaving first releases the neighbours, and keeps an emergency checkpoint from waiting for them.

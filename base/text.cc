@@ -83,14 +83,6 @@ std::string format_number(double value, int digits) {
   return std::isfinite(value) ? fmt::format("{:.{}g}", value, digits) : std::string(kUnknownText);
 }
 
-std::string divergence_warning(double first_loss, double last_loss) {
-  if (!(last_loss > 2 * first_loss)) return "";
-  return fmt::format(
-      "training diverged: the loss increased from {:.4g} to {:.4g}; use a smaller "
-      "trainer.optimizer.learning_rate, mixing.step_size or outer.momentum",
-      first_loss, last_loss);
-}
-
 std::string escape_html(std::string_view text) {
   std::string out;
   out.reserve(text.size() + text.size() / 8);

@@ -16,9 +16,6 @@ std::string format_count(double count);       // "950", "12.3 k", "1.25 M"
 std::string format_percent(double fraction);  // 0.9731: "97.31 %"
 std::string format_number(double value, int digits = 4);  // significant digits: "0.1234", "1.2e-05"
 
-// Returns a warning if the training loss has more than doubled, and an empty string otherwise.
-std::string divergence_warning(double first_loss, double last_loss);
-
 // Escapes HTML or XML text and attribute values. Replaces control characters and invalid UTF-8 with U+FFFD.
 std::string escape_html(std::string_view text);
 

@@ -4,7 +4,6 @@
 #include <functional>
 #include <utility>
 
-#include "base/text.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
 #include "runtime/monitoring/collector/speed_advisor.h"
@@ -91,7 +90,7 @@ void LockstepReport::write(std::vector<messages::Record> records) {
   for (PeerId peer = 0; peer < peers_ && status_; ++peer)
     status_ = aggregator_.add_record(peer, std::move(records[peer]));
   for (const Status& interval : aggregator_.intervals()) {
-    if (!first_loss_) first_loss_ = interval.loss;
+    loss_trend_.add(interval.loss);
     latest_ = interval;
   }
 }
@@ -133,7 +132,7 @@ Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const 
                                           std::optional<PeerId> server) {
   for (PeerId peer = 0; peer < peers_; ++peer)
     GOSSAMER_TRY(aggregator_.add_summary(peer, std::move(peers[peer])));
-  const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
+  const std::string warning = loss_trend_.divergence_warning(setup_.run.external_loop);
   if (!warning.empty()) setup_.log.warn("{}", warning);
 
   const std::map<PeerId, StatusReport> speeds = describe_speeds();

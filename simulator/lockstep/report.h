@@ -17,6 +17,7 @@
 #include "base/result.h"
 #include "runtime/config/run_config.h"
 #include "runtime/monitoring/collector/aggregator.h"
+#include "runtime/monitoring/metrics/loss_trend.h"
 #include "runtime/monitoring/metrics/speedup_estimate.h"
 #include "simulator/lockstep/step_clock.h"
 #include "simulator/simulation.h"
@@ -96,7 +97,7 @@ class LockstepReport {
   Duration last_start_{};                    // of any peer
   std::optional<SpeedupEstimate> estimate_;  // of rank 0
   Duration estimated_compute_{};             // its PeerCosts::computed after the previous step
-  std::optional<double> first_loss_;
+  LossTrend loss_trend_;
   Status latest_;
   Result<> status_;
 };

@@ -194,7 +194,7 @@ void AggregatorRole::show_intervals() {
     status.steps = setup_.length.steps;
     status.epochs = std::round(10 * setup_.length.epochs) / 10;
     if (std::isnan(status.accuracy)) status.accuracy = latest_.accuracy;
-    if (!first_loss_) first_loss_ = status.loss;
+    loss_trend_.add(status.loss);
     latest_ = status;
     for (const auto& observer : observers_) observer->interval(status);
   }
@@ -241,7 +241,7 @@ void AggregatorRole::write_results(const FinalResults& results, std::optional<Pe
   std::optional<Evaluation> averaged;
   // The server of a task may have a test set of its own, on which it has evaluated the same model.
   if ((!server || !run_.external_loop) && results.evaluate_averaged) averaged = results.evaluate_averaged();
-  const std::string warning = divergence_warning(first_loss_.value_or(kUnknown), latest_.loss);
+  const std::string warning = loss_trend_.divergence_warning(run_.external_loop);
   if (!warning.empty()) log_.warn("{}", warning);
 
   save_accounts();

@@ -21,6 +21,7 @@
 #include "runtime/monitoring/collector/accountant.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
 #include "runtime/monitoring/collector/training_counters.h"
+#include "runtime/monitoring/metrics/loss_trend.h"
 #include "runtime/monitoring/metrics/messages.h"
 #include "runtime/monitoring/report/status_line.h"
 
@@ -123,8 +124,8 @@ class AggregatorRole {
   bool has_warned_of_accounts_ = false;
 
   Time next_lock_attempt_;
-  Status latest_;                     // the last completed interval, averaged over the peers
-  std::optional<double> first_loss_;  // the mean loss of the first interval
+  Status latest_;  // the last completed interval, averaged over the peers
+  LossTrend loss_trend_;
 };
 
 }  // namespace gossamer

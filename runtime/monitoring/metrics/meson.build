@@ -6,6 +6,7 @@ metrics_sources = files(
   'incidents.cc',
   'jsonl.cc',
   'logged_names.cc',
+  'loss_trend.cc',
   'messages.cc',
   'speedup_estimate.cc',
   'stalls.cc',

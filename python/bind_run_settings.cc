@@ -62,6 +62,9 @@ void bind_run_settings(nb::module_& module) {
       "checks_memory", [](RunSettings& self) { return self.config().check_memory; },
       "The setting ``check_memory``.");
   type.def_prop_ro(
+      "has_strict_checks", [](RunSettings& self) { return self.config().strict_checks; },
+      "The setting ``strict_checks``.");
+  type.def_prop_ro(
       "averages_gradients", [](RunSettings& self) { return averages_gradients(self.config()); },
       "Whether every step averages the gradients of all peers.");
   type.def(

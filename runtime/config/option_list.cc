@@ -257,6 +257,10 @@ void add_run(RunConfig& run, Options& options) {
   options.add(kJob, "check_memory", flag(run.check_memory),
               "fail at start-up if the exchange [would not fit](../guides/large-models.md#memory) into "
               "the memory of the host or the GPU");
+  options.add(kProcess, "strict_checks", flag(run.strict_checks),
+              "refuse a PyTorch script whose behaviour suggests a mistake; `false` turns "
+              "[these errors](../reference/checkpoints.md#checks) into warnings",
+              {{{}, "with a script", [&run] { return run.external_loop; }}});
   options.add(kCheckpoint, "priority_scheduling", flag(run.priority_scheduling),
               "send queued buckets of the first layers first, and [start the next forward "
               "pass](../concepts/algorithms.md#overlap-with-the-backward-pass) as soon as they are exchanged",

@@ -91,6 +91,7 @@ struct RunConfig : ExchangeOptions {
   bool external_loop = false;  // a user's program trains instead of `trainer`
   bool simulated = false;      // the simulator replaces the hosts and the network
   bool temporary = false;      // the output directory is only read back and deleted, so it needs no pictures
+  bool strict_checks = true;   // what is only inferred about a script is an error, and not a warning
   std::string unused_warning;  // names the keys that overrides have made ineffective, if any
   TrainerOptions trainer;
   CheckpointOptions checkpoint;

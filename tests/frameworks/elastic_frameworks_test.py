@@ -639,13 +639,28 @@ def test_accelerate_shards_only_the_stated_training_data(tmp_path, monkeypatch):
         model.owner = accelerator = GossipAccelerator(cpu=True, gossip=SETTINGS)
         training, validation = (accelerator.prepare_data_loader(DataLoader(range(4))) for _ in range(2))
         accelerator.prepare(model, model.without_schedule())
-        with pytest.raises(gossamer.ConfigError, match="prepare_training_data"):
+        with pytest.raises(gossamer.ConfigError, match="prepare_training_data.*strict_checks=false"):
             accelerator.backward(model(**SAMPLES[0])["loss"])
         assert accelerator.prepare_training_data(training) is training
         for mode in True, False:
             model.train(mode)
             assert [int(x) for x in training] == [[0, 2], [1, 3]][accelerator.gossip.rank]
             assert [int(x) for x in validation] == [0, 1, 2, 3]
+        accelerator.end_training()
+
+    monkeypatch.chdir(tmp_path)
+    launch(run_member, 2, train, {})
+
+
+@pytest.mark.parametrize("remedy", [{"shard_data": False}, {"strict_checks": False}], ids=str)
+def test_accelerate_trains_on_unstated_data_with_a_setting(remedy, tmp_path, monkeypatch):
+    def train(model):
+        model.owner = accelerator = GossipAccelerator(cpu=True, gossip={**SETTINGS, **remedy})
+        accelerator.prepare_data_loader(DataLoader(range(4)))
+        _, optimizer = accelerator.prepare(model, model.without_schedule())
+        for _ in accelerator.gossip.steps(1):
+            accelerator.backward(model(**SAMPLES[0])["loss"])
+            optimizer.step()
         accelerator.end_training()
 
     monkeypatch.chdir(tmp_path)

@@ -148,6 +148,7 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
     {"e2e/resume_test.cc", {"checkpoint.every", "trainer.start_from"}},
     {"runtime/monitoring/dashboard/live_run_test.cc", {"name"}},
     {"runtime/monitoring/dashboard/watch_test.py", {"report.watch"}},
+    {"python/diagnostics/refusals_test.py", {"strict_checks"}},
     {"python/faults/containment_test.py", {"max_weight_growth"}},
     {"python/jobs/launchers_test.py", {"timeouts.heartbeat", "timeouts.heartbeat_interval"}},
     {"python/checkpoints/job_test.py", {"checkpoint.accept_changed_job"}},

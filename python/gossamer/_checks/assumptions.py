@@ -12,7 +12,6 @@ from torch.optim import Optimizer
 from .._comm.communicator import Communicator
 from .._comm.forward_calls import entry_points
 from .._optim.optimizer_set import OptimizerSet
-from .._runtime.errors import ConfigError
 from .._state.local_hook import add_local_hook
 from .observer import StepCheck
 
@@ -52,7 +51,7 @@ class CommunicatingOptimizerCheck(StepCheck):
                 "use the optimizer's single-device variant, or give it the process group of "
                 "gossamer.node_group() and pass that to join() too"
             )
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 f"{type(optimizer).__name__}.step() runs torch.distributed collectives across peers, which "
                 f"assumes that all ranks have the same gradients and weights; {advice}"
             )

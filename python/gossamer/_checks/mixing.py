@@ -11,7 +11,6 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import flatten, has_strides_of, local
 from .._optim.optimizer_set import OptimizerSet
 from .._optim.optimizers import is_built_in, weight_copies_of
-from .._runtime.errors import ConfigError
 from .observer import StepCheck
 
 
@@ -118,10 +117,11 @@ class DiscardedMixingCheck(StepCheck):
                 "name the copy's key in optimizer.state with "
                 "gossamer.register_optimizer(..., weight_copy=KEY)"
             )
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 f"{type(optimizer).__name__}.step() overwrites the weights from its own copy, which discards "
                 f"the mixing; {advice}"
             )
+            evidence.exchanges_left = 0
 
     def state_dict(self) -> dict[str, Any]:
         """A probe changes the rounding, so a resumed run must make it at the same step."""

@@ -12,7 +12,6 @@ from .._comm.communicator import Communicator
 from .._comm.tensors import local, start_download
 from .._core import GradientFactors
 from .._optim.batch_statistics import Clipping, Mean
-from .._runtime.errors import ConfigError
 from .observer import StepCheck
 from .privacy import is_private
 
@@ -168,7 +167,7 @@ class LocalRescalingCheck(StepCheck):
                     "clip with torch.nn.utils.clip_grad_norm_(), and get token counts from "
                     "gossip.estimate_mean()"
                 )
-                raise ConfigError(
+                self._comm.peer.refusals.refuse(
                     "the loop rescales most gradients by a factor that depends on this peer's batch, as "
                     f"hand-written clipping does, so it would learn another model than with DDP; {advice}"
                 )

@@ -13,7 +13,6 @@ from .._comm.tensors import checksum, stored_values
 from .._core import FirstGradient
 from .._optim.batch_statistics import Clipping
 from .._optim.optimizer_set import OptimizerSet
-from .._runtime.errors import ConfigError
 from .observer import StepCheck
 from .privacy import is_private
 
@@ -42,7 +41,7 @@ class ForeignReductionCheck(StepCheck):
         gradients, self._gradients = self._gradients, {}
         rewritten = any(_identity(parameter.grad) != old for parameter, old in gradients.items())
         if rewritten and self._comm.count_collectives() != self._collectives:
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 "the gradients are also averaged across peers by DistributedDataParallel or a similar "
                 "wrapper; remove it, or restrict it to one node and pass its process group to "
                 "join(node_group=...); if Trainer, Accelerate or Lightning added it, use "
@@ -92,7 +91,7 @@ class MisplacedClippingCheck(StepCheck):
         self._has_backward = True
         self._is_misplaced = self._norm is not None and self._norm.item() == 0
         if self._is_misplaced and self._earlier_steps + 1 >= self._STEPS:
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 "the loop calls clip_grad_norm_() while no rank has gradients, which clips nothing and costs "
                 "an all-reduce; call it after backward() and before zero_grad()"
             )
@@ -161,7 +160,7 @@ class ManualUpdateCheck(StepCheck):
         self._checksums: set[int] = set()
 
     def keeps_watching(self) -> bool:
-        return not self._optimizers.attached
+        return not self._optimizers.attached and len(self._checksums) <= self._MAX_VERSIONS
 
     def updated_by_hand(self) -> None:
         self._parameter = None
@@ -169,13 +168,13 @@ class ManualUpdateCheck(StepCheck):
 
     def backward_ended(self, indices: Collection[int]) -> None:
         # Gradients that are averaged in the backward pass keep the models equal without any step.
-        if not indices or self._optimizers.attached or self._comm.algorithm_mode.reduces_in_backward:
+        if not indices or not self.keeps_watching() or self._comm.algorithm_mode.reduces_in_backward:
             return
         if self._parameter is None:
             self._parameter = self._comm.flat.parameters[max(indices)]
         self._checksums.add(checksum(self._parameter))
         if len(self._checksums) > self._MAX_VERSIONS:
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 "the weights change without optimizer.step(), so the peers would never communicate; pass a "
                 "torch.optim.Optimizer of the model's own parameters to attach(), or call "
                 "gossip.end_step(lr) after each hand-written update"
@@ -237,11 +236,12 @@ class IdenticalBatchCheck(StepCheck):
         if self._receiving or len(set(self._received.values())) > 1:
             return
         if self._comm.mistakes_node_for_job:
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 "all machines train on identical batches, and torch.distributed has the same ranks on each; "
                 "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed by "
                 "gossip.rank; if that is intended, pass node_group=gossamer.node_group() to join()"
             )
+            return
         warnings.warn(
             "all peers appear to train on identical batches\n"
             "shard the data with DistributedSampler(dataset, gossip.world_size, gossip.rank), or seed each "

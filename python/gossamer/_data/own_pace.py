@@ -21,6 +21,7 @@ from .._comm.serialization import check_counts, encode
 from .._runtime import rng
 from .._runtime.errors import ConfigError
 from .._runtime.peer import logger
+from .._runtime.refusals import Refusals
 from .loaders import (
     RandomStart,
     can_skip_indices,
@@ -57,6 +58,7 @@ class OwnPaceLoader:
     Args:
         rank: Index of this process.
         elastic: Whether the run is elastic.
+        refusals: Reports a pass that begins with other batches after a resume.
 
     Attributes:
         loader: The loader.
@@ -66,8 +68,8 @@ class OwnPaceLoader:
         left_at: The last ``position()`` of this rank's previous process, until the loader receives it.
     """
 
-    def __init__(self, rank: int, elastic: bool) -> None:
-        self._rank, self._elastic = rank, elastic
+    def __init__(self, rank: int, elastic: bool, refusals: Refusals) -> None:
+        self._rank, self._elastic, self._refusals = rank, elastic, refusals
         self.random = RandomStart()
         self.number = self.reached = 0
         self.left_at: dict[str, Any] = {}
@@ -276,7 +278,8 @@ class OwnPaceLoader:
             "StatefulDataLoader, or pass repeat_epoch=True to epochs()"
         )
         if not only_floats:
-            raise ConfigError(f"{problem} batches, so skipping them would miss samples; {remedy}")
+            self._refusals.refuse(f"{problem} batches, so skipping them would miss samples; {remedy}")
+            return
         logger.warning(
             "%s floating-point values; unless random transforms explain this, it misses samples, so %s",
             problem,

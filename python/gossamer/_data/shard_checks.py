@@ -44,7 +44,7 @@ def check_sampler_spans_job(loader: Any, shares: Shares) -> None:
         return
     for part in parts_of(loader):
         if getattr(part, "num_replicas", None) == replicas:
-            raise ConfigError(
+            shares.refusals.refuse(
                 f"the {type(part).__name__} has num_replicas={replicas}, because torch.distributed spans "
                 f"only this machine, but the job has {shares.processes} processes, so all machines would "
                 "train on the same batches; use DistributedSampler(dataset, gossip.world_size, gossip.rank) "

@@ -16,6 +16,7 @@ class Shares:
         balanced: Whether the setting ``balance`` divides the steps among several peers.
         asynchronous: Whether each peer counts its own steps.
         accepts_changed_job: The setting ``checkpoint.accept_changed_job``.
+        refusals: Those of this process.
         peer: The index of this process's peer.
         rank: That of this process.
         ranks_by_peer: The processes of each peer, including the spare ones.
@@ -34,6 +35,7 @@ class Shares:
         self.balanced = self._worker.balanced() and comm.group.size > 1
         self.asynchronous = comm.run.asynchronous
         self.accepts_changed_job = comm.run.accepts_changed_job
+        self.refusals = comm.peer.refusals
         self.peer, self.rank, self.ranks_by_peer = comm.group.rank, comm.rank, comm.ranks_by_node
         self.processes = comm.regular_size
         self.follow_members = self._worker.shares_follow_members()

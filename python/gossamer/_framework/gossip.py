@@ -667,6 +667,10 @@ class FrameworkGossip(DdpGossip, FrameworkServices):
         """Returns ``metrics()`` under the names used in the framework's loggers."""
         return {f"gossip/{name}": value for name, value in self.metrics().items() if name != "step"}
 
+    def refuse(self, message: str) -> None:
+        """Raises ConfigError for a mistake that is only inferred, or warns if ``strict_checks`` is off."""
+        self._comm.peer.refusals.refuse(message)
+
     def warn(self, message: str) -> None:
         """Warns only on rank 0, or on the process that has taken its place."""
         if self._comm.is_main:

@@ -42,6 +42,7 @@ from .._core import (
     set_topology_function,
 )
 from .errors import RECOVERABLE, ConfigError, Error, PeerLostError, from_core, to_core, use_peer_names
+from .refusals import Refusals
 from .validate import check_setting_names, dump_setting
 
 logger = logging.getLogger("gossamer")
@@ -331,6 +332,7 @@ class WorkerHandle:
         loss_remedy: Added to a PeerLostError if this peer has no checkpoint directory to save to.
         mismatch_remedies: For the names in ``calling()``: what to add to an error that mentions the call,
             which another peer may have made.
+        refusals: Reports the mistakes that a check has inferred from the script's behaviour.
         cleanup: Callbacks that run when the peer leaves the run for any reason.
         earlier_step: While a simulated peer evaluates the averaged model of an earlier step: that step.
         simulated: During ``simulate()``, the simulated process whose turn it is.
@@ -373,6 +375,8 @@ class WorkerHandle:
         self.exchange = Exchange(worker)
         self.progress = Progress(worker)
         self.checkpointer = Checkpointer(worker)
+        self.refusals = Refusals(self.run, self.checkpointer)
+        self.cleanup.callback(self.refusals.release_worker)
         self.reporter = Reporter(worker)
         self._peer_names = self.reporter.peer_names
         if WorkerHandle.simulated:

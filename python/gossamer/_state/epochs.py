@@ -81,7 +81,7 @@ class Epochs:
 
         # A state is loaded before the script names its loader, so the first two outlast the readers.
         self._at = EpochPosition()
-        self._passes = OwnPaceLoader(shares.rank, elastic)
+        self._passes = OwnPaceLoader(shares.rank, elastic, shares.refusals)
         self.random = self._passes.random
         self._reader: EpochReader = OwnPaceReader(self._at, self._passes, shares)
         self._loader: Any = None
@@ -89,6 +89,7 @@ class Epochs:
         # The script's place in the loop.
         self._open: int | None = None  # the epoch whose batches it is reading
         self._rest: EpochBatches | None = None  # its batches, if it was resumed after its first step
+        self._steps_before_rest = 0
         self._batches_in_step = 0  # 0 between the iterations
         self._is_at_start = True  # this process has neither taken a step nor loaded the shards' lengths
         self._completed = 0  # the largest total that run() has reached
@@ -108,9 +109,12 @@ class Epochs:
         return (self._at.first_step or 0) if self._open is not None else 0
 
     @property
-    def has_told_short_length(self) -> bool:
-        """Whether the script has called ``len()`` on the rest of an interrupted epoch."""
-        return self._rest is not None and self._rest.was_measured
+    def told_share(self) -> float | None:
+        """If the script has called ``len()`` on the rest of an interrupted epoch: its share of the epoch."""
+        rest = self._rest
+        if rest is None or not (rest.was_measured and rest.remaining):
+            return None
+        return rest.remaining / (self._steps_before_rest + rest.remaining)
 
     @property
     def is_leaving_epoch(self) -> bool:
@@ -342,7 +346,8 @@ class Epochs:
             loop.set_total(None)
         remaining = reader.remaining_steps(loop.step)
         batches = EpochBatches(lambda: self._iterate(loop, epoch, group, repeat), remaining)
-        self._rest = batches if at.steps_done(loop.step) > 0 else None
+        self._steps_before_rest = at.steps_done(loop.step)
+        self._rest = batches if self._steps_before_rest > 0 else None
         return batches
 
     def _end(self, next_step: int) -> None:

@@ -10,7 +10,6 @@ from torch.utils._pytree import tree_leaves
 
 from .._comm.communicator import Communicator
 from .._data.own_pace import digest_batch
-from .._runtime.errors import ConfigError
 from .pass_lengths import PassLengths
 
 _WATCHED_STEPS = 64  # enough to see that a small dataset returns to its first batch by itself
@@ -96,12 +95,10 @@ class FirstBatches:
         sample = _sample(inputs)
         resumed, self._started_over_at = self._started_over_at, None
         if resumed is not None and self._confirms_repetition(resumed, inputs, _digest(sample)):
-            self._comm.peer.checkpointer.refuse_resume()
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 f"the job has resumed at step {resumed}, but its data begins again with the first batches; "
                 "iterate with epochs(), pass a loader that has a state to register_state(), or derive the "
-                "batch from the step, and if a pass ends here, or to repeat the data all the same, set "
-                "checkpoint.accept_changed_job"
+                "batch from the step"
             )
         if self._compares and self._starts_over(step, _digest(sample)):
             self._started_over_at = step

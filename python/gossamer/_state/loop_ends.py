@@ -17,7 +17,6 @@ from torch import Tensor, nn
 from .._comm.communicator import Communicator
 from .._comm.serialization import Decoder, MalformedError, encode, from_json, to_json
 from .._comm.tensors import as_bytes, assign, local
-from .._runtime.errors import ConfigError
 from .local_hook import add_local_hook
 from .state import TrainingState
 
@@ -134,10 +133,10 @@ class LoopEnds:
         if not self._is_shown:
             self._show()
         if not self._is_shown and self._is_complete and not self._state.changes.accepts:
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 "the job has resumed in a later loop, and lacks the weights with which this one ended, so "
                 "the script would export or copy later ones; skip that code if the loop before it has taken "
-                "no step in this process or, to run it all the same, set checkpoint.accept_changed_job"
+                "no step in this process"
             )
 
     def _show(self) -> None:

@@ -147,7 +147,7 @@ class RegisteredObjects:
         else:
             self.reload(value, state)
         if stale and stale() not in (None, getattr(value, "_iterator", None)):
-            raise ConfigError(
+            self._comm.peer.refusals.refuse(
                 f"the script holds an iterator of '{name}' from before its position was restored, which "
                 "would repeat samples; call resume() before iter(), or iterate with epochs()"
             )

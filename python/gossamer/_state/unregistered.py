@@ -4,6 +4,7 @@ Neither is reachable from the optimizer or the model, so they are noticed when t
 """
 
 import contextlib
+import gc
 import sys
 import weakref
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -167,11 +168,12 @@ class UnregisteredObjects:
             if not (self._search(value) or isinstance(value, ReduceLROnPlateau)):  # see note_use()
                 if isinstance(value, nn.Module):
                     return f"a copy of the model ({type(value).__name__})", "ema"
-                return f"the {type(value).__name__}", "scheduler"
+                if value in self._used or not _is_abandoned(vars(value)):
+                    return f"the {type(value).__name__}", "scheduler"
         if marked := self.scheduled_optimizers():
             parts = (part for value in self._registered for part in _parts(value))
             scheduled = {id(_optimizer_of(part)) for part in parts if not isinstance(part, Optimizer)}
-            if any(id(optimizer) not in scheduled for optimizer in marked):
+            if any(id(optimizer) not in scheduled and _has_scheduler(optimizer) for optimizer in marked):
                 return "the learning-rate scheduler", "scheduler"
         return None
 
@@ -224,6 +226,22 @@ def _optimizer_of(scheduler: Any) -> Any:
     if type(optimizer).__module__.startswith("accelerate."):
         return _optimizer_of(optimizer)
     return optimizer
+
+
+def _has_scheduler(optimizer: Optimizer) -> bool:
+    """An optimizer keeps its mark after a scheduler has gone, as that of a search for the learning rate."""
+    for holder in gc.get_referrers(optimizer):  # either an object or its attributes
+        attributes = vars(holder) if issubclass(type(holder), LRScheduler) else holder
+        is_scheduler = type(attributes) is dict and {"optimizer", "base_lrs"} <= attributes.keys()
+        if is_scheduler and not _is_abandoned(attributes):
+            return True
+    return False
+
+
+def _is_abandoned(scheduler: Mapping[str, Any]) -> bool:
+    """Takes a scheduler's attributes. Returns whether it has run, and other rates have been set since."""
+    rates = [group["lr"] for group in scheduler["optimizer"].param_groups]
+    return scheduler.get("last_epoch", 0) > 0 and list(scheduler.get("_last_lr", rates)) != rates
 
 
 def _parts(value: Any, depth: int = 4) -> Iterator[Any]:

@@ -4,14 +4,16 @@ Whatever holds such an average, each update makes a tensor a positive combinatio
 own earlier value, or of a tensor that it replaces. A ``TorchFunctionMode`` finds those coefficients for one
 iteration. It reads no values, so it neither waits for a GPU nor misses an update that rounds to nothing.
 
-A temporary tensor that the mode has not seen being made looks like one that was replaced. A replacement
-therefore counts only once the next iteration has kept it, or has made another average of it.
+A temporary tensor that the mode has not seen being made, such as a batch, looks like one with a history. Only
+a weighted mean that is taken in place therefore counts at once. A sum or a replacement counts once the next
+iteration has kept it, or has made another average of it. Activations never count, however long they live.
 """
 
 import collections
 import contextlib
 import functools
 import itertools
+import math
 import os
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
@@ -38,7 +40,7 @@ class WeightAverages:
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._flow: _Flow | None = None
-        self._replacements: set[StorageWeakRef] = set()  # of the previous observed iteration
+        self._suspects: set[StorageWeakRef] = set()  # the averages of the previous iteration
         self._patches = contextlib.ExitStack()
         self.is_strict = True
         comm.peer.cleanup.callback(self.stop)
@@ -49,11 +51,17 @@ class WeightAverages:
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
         self.is_strict = state.get("is_strict", False)
 
+    @property
+    def has_suspects(self) -> bool:
+        """Whether ``has_found_unsaved()`` needs to be called after the next iteration, observed or not."""
+        return bool(self._suspects)
+
     def start(self) -> None:
         """Observes the calling thread until ``stop()``, unless it already does."""
         if self._flow is None:
             self._flow = _Flow(self._comm.flat.parameters)
             self._patches.enter_context(fused_calls.reporting_to(self._comm.peer, self._call_unobserved))
+            self._patches.enter_context(self._comm.forward_calls.observed_by(self._flow.note_inputs))
             _leave_forks_unobserved()
             _observe(self._flow)
 
@@ -91,8 +99,8 @@ class WeightAverages:
             averages = {
                 storage: parts for storage, parts in averages.items() if storage not in reads.storages
             }
-        previous, self._replacements = self._replacements, set(averages)
-        if any(storage in parts for storage, parts in averages.items()):  # it was updated in place
+        previous, self._suspects = self._suspects, set(averages)
+        if flow and not flow.means_in_place().isdisjoint(averages):
             return True
         continued = set().union(*averages.values())
         return any(storage in continued or not storage.expired() for storage in previous)
@@ -149,6 +157,7 @@ class _Flow(TorchFunctionMode):
         self._weights = {place.storage for place in map(_place_of, parameters) if place}
         self._mixes: dict[_Place, _Mix | None] = {}  # None for the result of any other operation
         self._made: set[StorageWeakRef] = set()  # by other operations, so no view of these has a history
+        self._activations: set[StorageWeakRef] = set()  # the model's inputs, and what autograd builds on
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
@@ -158,17 +167,33 @@ class _Flow(TorchFunctionMode):
                 self._note_call(getattr(func, "__name__", ""), [*args, *options], result)
         return result
 
+    def note_inputs(self, _: nn.Module, arguments: Any) -> None:
+        with torch._C.DisableTorchFunction():
+            self._note_activations(tree_leaves(arguments))
+
+    def _note_activations(self, values: list[Any]) -> None:
+        self._activations.update(place.storage for place in map(_place_of, values) if place)
+
     def averages(self) -> dict[StorageWeakRef, set[StorageWeakRef]]:
         """Returns the memory of the averages that are still in use, and that of their earlier values."""
         found: dict[StorageWeakRef, set[StorageWeakRef]] = {}
+        ignored = self._weights | self._activations
         for place, mix in self._mixes.items():
-            if not mix or place.storage.expired() or place.storage in self._weights:
+            if not mix or place.storage.expired() or place.storage in ignored:
                 continue
             parts = {part for part, coefficient in mix.items() if coefficient > _ROUNDING}
             history = {part.storage for part in parts if part and (part == place or part.storage.expired())}
             if history and None in parts and min(mix.values()) >= -_ROUNDING:
                 found.setdefault(place.storage, set()).update(history)
         return found
+
+    def means_in_place(self) -> set[StorageWeakRef]:
+        """Returns the memory that holds a weighted mean of its own earlier value and of others."""
+        return {
+            place.storage
+            for place, mix in self._mixes.items()
+            if mix and mix.get(place, 0) > _ROUNDING and math.isclose(sum(mix.values()), 1, rel_tol=1e-6)
+        }
 
     def _note_call(self, name: str, operands: list[Any], result: Any) -> None:
         in_place = name == "__setitem__" or (name.endswith("_") and not name.endswith("__"))
@@ -191,11 +216,13 @@ class _Flow(TorchFunctionMode):
             self._mixes[place] = self._combine(terms)
             return
         source = _place_of(operands[0]) if operands else None
-        if in_place:
-            self._mixes[place] = None
-        elif source is None or source.storage != place.storage:  # otherwise, it is a view
-            self._mixes[place] = None
+        if not in_place:
+            if source is not None and source.storage == place.storage:  # it is a view
+                return
             self._made.add(place.storage)
+        self._mixes[place] = None
+        if result.grad_fn is not None:
+            self._note_activations([each for each in operands if isinstance(each, Tensor) and each.grad_fn])
 
     def _combine(self, terms: list[tuple[Tensor, float]]) -> _Mix | None:
         total: _Mix = collections.defaultdict(float)

@@ -13,8 +13,8 @@ import torch.distributed as dist
 from .._checks.privacy import is_private, reject_reduced_gradients
 from .._comm.communicator import Communicator
 from .._comm.patches import observe_collectives
-from .._runtime.errors import ConfigError
 from .._runtime.peer import WorkerHandle
+from .._runtime.refusals import Refusals
 
 # The collectives whose result combines the values of all ranks, and the method of Gossip that replaces each.
 _COMBINING = {
@@ -40,11 +40,12 @@ class _Machine:
     world_size: int
     reduces_gradients: bool  # with FSDP2 or DDP
     is_sharded: bool
+    refusals: Refusals
 
     def reject_partial_result(self, name: str, group: dist.ProcessGroup, remedy: str) -> None:
         """Raises ConfigError if the script combines values over a default group of only this machine."""
         if group is dist.group.WORLD and group.size() <= self.size and not self._may_be_parallelism(name):
-            raise ConfigError(
+            self.refusals.refuse(
                 f"torch.distributed's {name}() covers only this machine, which has {group.size()} of the "
                 f"job's {self.world_size} processes; for the whole job, {remedy}; if you mean this machine, "
                 "pass node_group=gossamer.node_group() to join()"
@@ -72,6 +73,7 @@ class ForeignCollectives:
             comm.world_size,
             reduces_gradients=bool(node and node.reduces_gradients),
             is_sharded=bool(node and node.sharded),
+            refusals=comm.peer.refusals,
         )
         launched = os.environ.get("WORLD_SIZE", "")
         self._launched_world = int(launched) if launched.isdecimal() else 0

@@ -17,7 +17,7 @@ from .._optim.estimators import Estimators
 from .._optim.moments import average_moments
 from .._optim.optimizer_set import OptimizerSet
 from .._runtime import rng
-from .._runtime.errors import ConfigError, Error
+from .._runtime.errors import Error
 from .._runtime.loop import ExplicitLoop
 from .._runtime.peer import WorkerHandle
 from .._state.first_batches import FirstBatches
@@ -80,6 +80,7 @@ class StepBoundaries:
     ) -> None:
         self._comm = comm
         self._peer = comm.peer
+        self._refusals = comm.peer.refusals
         self._optimizers = optimizers
         self._estimators = estimators
         self._replica = replica
@@ -138,7 +139,8 @@ class StepBoundaries:
         self._history = LoopHistory(state, optimizers, self._ends, lambda: self.loop.step)
         self.first_batches = FirstBatches(comm)
         self._averages = WeightAverages(comm)
-        self._rates = LearningRates(optimizers.lr, not (state.changes.accepts or comm.run.asynchronous))
+        compares_rates = not (state.changes.accepts or comm.run.asynchronous)
+        self._rates = LearningRates(optimizers.lr, compares_rates, self._refusals)
         self._untrained = UntrainedJob(state, optimizers, warns=comm.is_main)
         state.records.update(
             loops=self._history,
@@ -308,9 +310,11 @@ class StepBoundaries:
     def _end_iteration(self, has_stepped: bool) -> None:
         self.backward.forget_pass()
         self.step.end_iteration(has_stepped)
-        if self._is_observed:
+        if self._is_observed or self._averages.has_suspects:
             self._is_observed = False
             self._has_unsaved_average |= self._averages.has_found_unsaved(self._state.read_saved_tensors)
+            if self._iterations == _FIRST_ITERATIONS:  # the next iteration no longer begins with a check
+                self._report_average()
         # Loops may or may not advance their schedulers if GradScaler skips a step.
         if self.step.updated_in_iteration:
             self._state.end_iteration()
@@ -357,11 +361,6 @@ class StepBoundaries:
         self._is_on_probation = False
         self._peer.checkpointer.end_probation()
 
-    def _refusal(self, message: str) -> ConfigError:
-        """Withdraws the checkpoints that a resumed job has saved, and returns the error to raise."""
-        self._peer.checkpointer.refuse_resume()
-        return ConfigError(message)
-
     def _observe_averages(self) -> None:
         """The observer begins only after the step if that may run compiled code."""
         self._averages.stop()  # the script may have left the last iteration
@@ -374,15 +373,11 @@ class StepBoundaries:
     def _note_rate(self) -> None:
         epochs = self._state.epochs
         # A new total moves a schedule, and one of PyTorch's schedulers may change the rate at any milestone.
-        has_short_length = epochs.has_told_short_length and not (
-            self._history.has_new_total or self._state.unregistered.scheduled_optimizers()
-        )
+        told_share = epochs.told_share
+        if told_share and (self._history.has_new_total or self._state.unregistered.scheduled_optimizers()):
+            told_share = None
         part_step = max(self._history.first_step, epochs.first_step)
-        try:
-            self._rates.add(self.step.last_lr, part_step, has_short_length)
-        except ConfigError:
-            self._peer.checkpointer.refuse_resume()
-            raise
+        self._rates.add(self.step.last_lr, self.loop.step, part_step, told_share)
 
     def _watch_first_batches(self) -> None:
         if not self._is_resumable:
@@ -393,27 +388,26 @@ class StepBoundaries:
         self.first_batches.begin_iteration(step, self.loop.open_total, may_start_over)
 
     def _check_unregistered(self) -> None:
-        """A new job is refused. One that has resumed goes on, because it has progress to lose."""
         unregistered, run = self._state.unregistered, self._peer.run
         unregistered.has_trained = True
         # A module that the script updates by itself would miss those updates before its next use.
         self._require_claimed(unregistered.unclaimed_modules(before_use=True))
-        is_resumable = self._is_resumable
-        if self._has_warned or not (is_resumable or run.elastic or run.asynchronous):
+        if self._has_warned or not (self._is_resumable or run.elastic or run.asynchronous):
             return
-        found = unregistered.find()
-        if not found and self._has_unsaved_average:
-            found = "a moving average of the weights", "ema"
-            self._refuse_late_average()
-        if not found:
-            return
-        description, name = found
+        if found := unregistered.find():
+            self._report_unregistered(*found)
+        else:
+            self._report_average()
+
+    def _report_unregistered(self, description: str, name: str) -> None:
+        """A new job is refused. One that has resumed goes on, because it has progress to lose."""
         remedy = f"call gossip.register_state({name}={name}) before the loop"
-        if is_resumable and not self._state.has_loaded:
-            raise ConfigError(
+        if self._is_resumable and not self._state.has_loaded:
+            self._refusals.refuse(
                 f"{description} is not registered, so a resumed job would start it over; {remedy}"
             )
-        if name == "scheduler" or self._state.has_loaded:
+            self._has_warned = True
+        elif name == "scheduler" or self._state.has_loaded:
             self._has_warned = True
             warnings.warn(
                 f"{description} is not registered, so it does not follow the step of a peer that resumes, "
@@ -421,26 +415,32 @@ class StepBoundaries:
                 stacklevel=2,
             )
 
-    def _refuse_late_average(self) -> None:
-        """The first steps of the job had none, so the script has begun it later."""
+    def _report_average(self) -> None:
+        """If the first steps of a resumed job had no average, the script has begun it later."""
+        if self._has_warned or not self._has_unsaved_average:
+            return
         if self._state.changes.accepts:
             self._averages.is_strict = False
-        elif self._averages.is_strict and self._state.has_loaded and self.resumes and not self.loop.rejoined:
-            raise self._refusal(
+        if self._averages.is_strict and self._state.has_loaded and self.resumes and not self.loop.rejoined:
+            self._refusals.refuse(
                 "the job has resumed, but a moving average of the weights is not registered, so it has "
                 "started over; call gossip.register_state(ema=ema) before the loop, so that later "
                 "checkpoints have it"
             )
+            self._has_warned = True
+        else:
+            self._report_unregistered("a moving average of the weights", "ema")
 
     def _require_claimed(self, classes: list[str]) -> None:
-        if self._state.changes.accepts:
-            self._state.unregistered.forget_modules(classes)
-        elif classes:
-            raise self._refusal(
+        if not classes:
+            return
+        if not self._state.changes.accepts:
+            self._refusals.refuse(
                 f"the checkpoint has an averaged copy of the model ({classes[0]}), which this job has not "
                 "restored; call gossip.register_state(ema=ema) before the loop, with several in the order of "
-                "their first use, or to go on without it, set checkpoint.accept_changed_job"
+                "their first use"
             )
+        self._state.unregistered.forget_modules(classes)
 
     def before_averaging(self, module: nn.Module) -> None:
         """Call before ``average_module()``, whose argument may be an EMA that the script updates."""
@@ -453,12 +453,11 @@ class StepBoundaries:
         remedy = "call gossip.register_state(ema=ema) before the loop"
         is_untrained = self._state.has_loaded_only and not has_weights_of(module, self._comm.flat.model)
         if is_untrained and not self._state.changes.accepts:
-            raise ConfigError(
+            self._refusals.refuse(
                 f"the job has resumed at step {self.loop.step} without a state for this "
-                f"{type(module).__name__}, so it is untrained; {remedy} in a new job or, to use it all the "
-                "same, set checkpoint.accept_changed_job"
+                f"{type(module).__name__}, so it is untrained; {remedy} in a new job"
             )
-        if not isinstance(module, AveragedModel) and self._comm.is_main:
+        elif not isinstance(module, AveragedModel) and self._comm.is_main:
             warnings.warn(
                 f"the job has resumed without a state for this {type(module).__name__}, so an average in it "
                 f"has started over; {remedy}",

@@ -361,7 +361,7 @@ class GossipAccelerator(Accelerator):
         """
         if (gossip := self.gossip) and gossip.active:
             if gossip.standalone and gossip.shard_data and self._dataloaders and not self._training_loaders:
-                raise ConfigError(
+                gossip.refuse(
                     "all members would train on the same batches; pass the training data to "
                     "accelerator.prepare_training_data(), or add the setting shard_data=False if each member "
                     "already has its own"

@@ -96,7 +96,7 @@ def test_export_without_the_earlier_weights_is_refused(cause):
     for path in loop_ends():
         shutil.move(path, "elsewhere")
     before = exported()
-    with raises("ConfigError", "lacks the weights", "checkpoint.accept_changed_job"):
+    with raises("ConfigError", "lacks the weights", "strict_checks=false"):
         run(stages, totals)
     assert exported() == before
     run(stages, totals, exports=False)

@@ -252,7 +252,7 @@ def cycle(period, stop=None, follows_step=False, total=12):
 
 def test_data_that_starts_over_is_refused_until_that_is_accepted(accept):
     run(cycle, 100, stop=8)
-    with raises("ConfigError", "step 8", "epochs()", "register_state()", "checkpoint.accept_changed_job"):
+    with raises("ConfigError", "step 8", "epochs()", "register_state()", "strict_checks=false"):
         run(cycle, 100)
     accept()
     assert run(cycle, 100)[:3] == [0, 1, 2]
@@ -301,6 +301,42 @@ def test_job_without_checkpoints_needs_no_registration(settings):
         return scheduler.get_last_lr()
 
     assert run(train) == [0.01 / 8]
+
+
+@pytest.mark.parametrize("is_kept", [False, True])
+def test_scheduler_of_an_earlier_search_for_the_rate_needs_no_registration(is_kept):
+    def train(stop=None):
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+        search = lr_scheduler.ExponentialLR(optimizer, 2)
+        for _ in range(4):
+            optimizer.step()
+            search.step()
+        if is_kept:
+            optimizer.param_groups[0]["lr"] = 0.004
+        else:
+            del search
+        with job(model, optimizer) as gossip:
+            for _ in gossip.steps(12):
+                take_step(gossip, optimizer, stop)
+        return model.weight.item()
+
+    run(train, stop=6)
+    assert run(train) == pytest.approx(1 - (1 - 2 * (0.004 if is_kept else 0.016)) ** 12)
+
+
+def test_scheduler_that_steps_only_between_epochs_is_refused_before_that():
+    def train():
+        model = scalar_model()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        scheduler = lr_scheduler.StepLR(optimizer, 1)
+        with job(model, optimizer) as gossip:
+            for _ in gossip.steps(3):
+                take_step(gossip, optimizer)
+            scheduler.step()
+
+    with raises("ConfigError", "scheduler is not registered"):
+        run(train)
 
 
 def test_one_registered_scheduler_does_not_hide_another():

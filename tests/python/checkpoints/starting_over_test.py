@@ -119,6 +119,10 @@ def attend_with_latents_once(shadow, parameters):
         shadow["features"] = latents + latents.tanh()
 
 
+def add_to_noise(shadow, parameters):
+    shadow["noisy"] = torch.from_numpy(numpy.ones(parameters[0].shape, "float32")).add_(parameters[0])
+
+
 def replace_once(shadow, parameters):
     if "updated" not in shadow:
         replace(shadow, parameters)
@@ -176,12 +180,45 @@ def test_average_in_plain_tensors_is_refused_in_the_first_steps(update, when):
     ("update", "when"),
     [
         *((update, "before") for update in (overwrite, measure_update, blend_with_fixed_weights, perturb)),
-        *((update, "before") for update in (decay_gradient, perturb_with_numpy)),
+        *((update, "before") for update in (decay_gradient, perturb_with_numpy, add_to_noise)),
         *((update, "after") for update in (ascend_once, attend_with_latents_once)),
     ],
 )
 def test_other_arithmetic_on_the_weights_is_not_refused(update, when):
     run(averaging, update, when, stop=6)
+
+
+class Offset(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.offset, self.head = nn.Parameter(torch.zeros(6)), nn.Linear(6, 1)
+
+    def forward(self, inputs):
+        inputs += self.offset
+        return self.head(inputs)
+
+
+@pytest.mark.parametrize("use", ["training", "method", "evaluation"])
+def test_parameter_that_is_added_to_a_batch_is_no_average(use):
+    def train():
+        model, batches = Offset(), [row.clone() for row in INPUTS]  # they outlive their steps
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        with job(model, optimizer) as gossip:
+            for step in gossip.steps(8):
+                take_step(
+                    gossip, optimizer, None, batches[step], model=model.forward if use == "method" else None
+                )
+                if use == "evaluation":
+                    with torch.no_grad():
+                        model(batches[-1 - step])
+        return gossip.step
+
+    assert run(train) == 8
+
+
+def test_sum_that_begins_in_the_last_observed_step_is_refused():
+    with raises("ConfigError", "moving average"):
+        run(averaging, add_up, first=3, stop=6)
 
 
 def test_average_with_rare_updates_is_refused():
@@ -340,7 +377,7 @@ def scheduling(schedule, counter, order, stop=None, out="out", epochs=4):
 )
 def test_rate_that_does_not_continue_is_refused(counter, stop, words, order):
     run(scheduling, warm_up, counter, order, stop)
-    with raises("ConfigError", words, "checkpoint.accept_changed_job"):
+    with raises("ConfigError", words, "strict_checks=false"):
         run(scheduling, warm_up, counter, order, stop + 4)
 
 
@@ -365,6 +402,34 @@ def test_rate_per_epoch_that_starts_over_is_refused():
 def test_rate_from_the_step_continues(schedule, order, stops):
     parts = [run(scheduling, schedule, "step", order, stop) for stop in [*stops, None]]
     assert list(itertools.chain(*parts)) == [schedule(step) for step in range(40)]
+
+
+DECAYS = {
+    "root": lambda count: 0.01 / math.sqrt(count + 1),
+    "linear": lambda count: 0.01 * (1 - count / 100),
+    "cosine": lambda count: 0.01 * (1 + math.cos(math.pi * count / 60)),
+    "exponential": lambda count: 0.01 * 0.98**count,
+}
+
+
+@pytest.mark.long_except("root-0.1-25", "cosine-0.5-24")
+@pytest.mark.parametrize(("factor", "stop"), [(0.1, 25), (0.5, 24), (0.3, 25)])
+@pytest.mark.parametrize("decay", DECAYS)
+def test_rate_may_drop_at_the_resume_although_the_script_has_taken_the_length(decay, factor, stop):
+    def schedule(count):
+        return DECAYS[decay](count) * (factor if count >= 25 else 1)
+
+    parts = [run(scheduling, schedule, "step", "before", each) for each in (stop, None)]
+    assert parts[0] + parts[1] == [schedule(step) for step in range(40)]
+
+
+@pytest.mark.long_except("cosine-progress")
+@pytest.mark.parametrize("counter", ["length", "progress"])
+@pytest.mark.parametrize("decay", DECAYS)
+def test_decay_that_follows_the_remaining_length_is_refused(decay, counter):
+    run(scheduling, DECAYS[decay], counter, "before", 23)
+    with raises("ConfigError", "len(batches)"):
+        run(scheduling, DECAYS[decay], counter, "before", 27)
 
 
 def test_rate_may_jump_when_the_job_is_extended():

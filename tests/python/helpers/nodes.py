@@ -1,7 +1,10 @@
 """Four processes that form two nodes, and the ways to spread a model over a node."""
 
+import os
+
 import pytest
 import torch
+import torch.distributed as dist
 from launching import launch
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
@@ -33,3 +36,18 @@ def shard(model, node):
 
 def unwrapped(model, node):
     return model
+
+
+def on_machines(function, size, directory):
+    """Calls the function in two machines with that many processes, each with a world of its own."""
+
+    def run():
+        machine, local_rank = divmod(int(os.environ["RANK"]), size)
+        os.environ.update(GOSSAMER_RANK=str(machine), GOSSAMER_PEERS="2", GOSSAMER_NPROC_PER_NODE=str(size))
+        os.environ.update(RANK=str(local_rank), WORLD_SIZE=str(size))
+        os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(size))
+        store = dist.FileStore(str(directory / f"store-{machine}"), size)
+        dist.init_process_group("gloo", store=store, rank=local_rank, world_size=size)
+        return function()
+
+    return launch(run, 2 * size)

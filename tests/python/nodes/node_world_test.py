@@ -5,27 +5,11 @@ import os
 import pytest
 import torch
 import torch.distributed as dist
-from helpers.nodes import needs_fsdp, replicate, shard
+from helpers.nodes import needs_fsdp, on_machines, replicate, shard
 from helpers.training import loss_of, mlp, raises, sgd
-from launching import launch
 from torch.distributed import all_reduce
 
 import gossamer
-
-
-def on_machines(function, size, directory):
-    """Calls the function in two machines with that many processes, each with a world of its own."""
-
-    def run():
-        machine, local_rank = divmod(int(os.environ["RANK"]), size)
-        os.environ.update(GOSSAMER_RANK=str(machine), GOSSAMER_PEERS="2", GOSSAMER_NPROC_PER_NODE=str(size))
-        os.environ.update(RANK=str(local_rank), WORLD_SIZE=str(size))
-        os.environ.update(LOCAL_RANK=str(local_rank), LOCAL_WORLD_SIZE=str(size))
-        store = dist.FileStore(str(directory / f"store-{machine}"), size)
-        dist.init_process_group("gloo", store=store, rank=local_rank, world_size=size)
-        return function()
-
-    return launch(run, 2 * size)
 
 
 def train(model, optimizer, each_step=lambda gossip: None, **settings):

@@ -262,6 +262,10 @@ void bind_combined_batch(nb::class_<PythonUpdateRule>& type) {
       },
       "tensors"_a, "max_norm"_a, "evaluating"_a,
       "Begins to clip the gradients of these trainable parameters.");
+  type.def(
+      "clipped_norms",
+      [](Rule& self, const TensorIndices& tensors) { return self.rule().batch().clipped_norms(tensors); },
+      "tensors"_a, "Returns this peer's and the mean's squared norms in recent calls that clipped them.");
   type.def("sketch_gradient", &Rule::sketch, "parts"_a, "size"_a, "seed"_a, "sums"_a,
            "See kernels/gradient_sketch.h. The arrays are given by address and length.");
   type.def("decide_clipping", &Rule::decide, "plan"_a, "squared_norm"_a, "decision"_a,
@@ -428,6 +432,42 @@ void bind_statistics_state(nb::class_<PythonUpdateStatistics>& type) {
       "state"_a, "Takes another process's ``save_for_node()``.");
 }
 
+void bind_norm_samples(nb::class_<PythonUpdateRule>& type) {
+  using Rule = PythonUpdateRule;
+  type.def_static(
+      "choose_sample",
+      [](std::size_t size, std::size_t tensors, std::size_t model_size) {
+        if (tensors == 0) throw nb::value_error("expected a model with at least one tensor");
+        const auto [first, stride, count] = choose_sample(size, tensors, model_size);
+        return std::tuple(first, stride, count);
+      },
+      "size"_a, "tensors"_a, "model_size"_a, "Like ``sample_positions``, but not divided within a node.");
+  type.def_prop_ro(
+      "peers", [](Rule& self) { return self.rule().batch().peers(); }, "The current number of members.");
+}
+
+void bind_sample_means(nb::class_<PythonUpdateStatistics>& type) {
+  using Statistics = PythonUpdateStatistics;
+  type.def(
+      "offer_samples",
+      [](Statistics& self, const HostFloats& values) {
+        self.checked().sample_means().offer({values.data(), values.size()});
+      },
+      "values"_a.noconvert(), "Begins to average a vector over the peers. See gossip/update/sample_means.h.");
+  type.def(
+      "take_sample_means",
+      [](Statistics& self) {
+        const auto bytes_of = [](const std::vector<float>& values) {
+          return nb::bytes(values.data(), values.size() * sizeof(float));
+        };
+        std::vector<std::tuple<nb::bytes, nb::bytes, std::size_t>> results;
+        for (const auto& [own, mean, peers] : self.checked().sample_means().take_results())
+          results.emplace_back(bytes_of(own), bytes_of(mean), peers);
+        return results;
+      },
+      "For each average that has arrived: this peer's values and the mean, as float32, and the peers.");
+}
+
 void bind_parameter_usage(nb::class_<PythonUpdateStatistics>& type) {
   using Statistics = PythonUpdateStatistics;
   type.attr("ROW_SAMPLE_SIZE") = RowOverlap::kSampleSize;
@@ -476,12 +516,14 @@ void bind_update_rule(nb::module_& module) {
            nb::keep_alive<1, 2>());
   bind_combined_batch(rule);
   bind_multipliers(rule);
+  bind_norm_samples(rule);
   bind_moment_sharing(rule);
   bind_damping(rule);
 
   auto statistics = bind_worker_part<PythonUpdateStatistics>(
       module, "UpdateStatistics", "What the rule remembers. See gossip/update/update_statistics.h.");
   bind_statistics_state(statistics);
+  bind_sample_means(statistics);
   bind_parameter_usage(statistics);
 }
 

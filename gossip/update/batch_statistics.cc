@@ -241,6 +241,22 @@ BatchStatistics::Estimate BatchStatistics::squared_norm(const std::string& name,
   return found->second.estimate(peers, true, subset);
 }
 
+std::vector<std::pair<double, double>> BatchStatistics::past_squared_norms(const std::string& name,
+                                                                           std::size_t peers,
+                                                                           std::uint32_t subset) const {
+  const auto found = quantities_.find(name);
+  if (found == quantities_.end() || found->second.idle > kHistory) return {};
+  const auto n = static_cast<double>(peers);
+  std::vector<std::pair<double, double>> norms;
+  for (const Record& record : found->second.history) {
+    // These are the values that complete() assumes if no other peer has made the call.
+    const bool was_alone = record.coherence == n && std::abs(record.others - record.own) <= 1e-9 * record.own;
+    if (record.subset == subset && !was_alone)
+      norms.emplace_back(record.own, record.coherence * (record.own + (n - 1) * record.others) / (n * n));
+  }
+  return norms;
+}
+
 double BatchStatistics::spike_limit(const std::string& name, double max_norm, std::uint32_t subset) const {
   const auto found = quantities_.find(name);
   // Without an exact start, the first norms have nothing to be compared with.

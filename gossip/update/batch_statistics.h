@@ -84,6 +84,11 @@ class BatchStatistics final : public Reducible {
   // The squared norm of the mean of their gradients.
   Estimate squared_norm(const std::string& name, std::size_t peers, std::uint32_t subset = 0) const;
 
+  // For the recent steps with this `subset`, oldest first: the squared norm of this peer's gradient, and that
+  // of the mean. It is empty if the quantity is no longer observed.
+  std::vector<std::pair<double, double>> past_squared_norms(const std::string& name, std::size_t peers,
+                                                            std::uint32_t subset) const;
+
   // The squared norm above which this peer's gradient is too unusual to clip it by that estimate.
   double spike_limit(const std::string& name, double max_norm, std::uint32_t subset = 0) const;
   // Encodes one gradient for combine(). The result is empty if it is not finite.

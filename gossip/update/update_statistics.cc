@@ -190,6 +190,7 @@ void UpdateStatistics::save(const StateWriter& to) const {
   stored::UpdateStatisticsState state;
   lr_scale_.save(*state.mutable_lr_scale());
   batch_.save(*state.mutable_batch());
+  sample_means_.save(*state.mutable_sample_means());
   save_observations(previous_updates_, *state.mutable_previous_updates());
   save_observations(updates_, *state.mutable_updates());
   save_observations(previous_statistics_, *state.mutable_previous_statistics());
@@ -217,6 +218,7 @@ Result<> UpdateStatistics::load(const StateReader& from, bool own) {
                           load_observations(state.previous_statistics(), loaded.previous_statistics_) &&
                           load_observations(state.statistics(), loaded.statistics_);
     if (!is_valid) return from.invalid(kUpdateStatisticsRecord);
+    loaded.sample_means_ = SampleMeans::load(state.sample_means());
     for (const auto& calls : state.calls()) loaded.calls_[calls.series()] = calls.count();
   }
   *this = std::move(loaded);

@@ -21,6 +21,7 @@
 #include "gossip/update/batch_statistics.h"
 #include "gossip/update/host_values.h"
 #include "gossip/update/lr_scale.h"
+#include "gossip/update/sample_means.h"
 
 namespace gossamer {
 
@@ -64,6 +65,7 @@ class UpdateStatistics {
 
   LrScaleEstimator& lr_scale() { return lr_scale_; }
   BatchStatistics& batch() { return batch_; }
+  SampleMeans& sample_means() { return sample_means_; }
 
   // REQUIRES: update.has_consistent_sizes().
   void add_update(UpdateObservation update);
@@ -102,6 +104,7 @@ class UpdateStatistics {
   SampleArrival arrival_;
   LrScaleEstimator lr_scale_;
   BatchStatistics batch_;
+  SampleMeans sample_means_;
   std::vector<UpdateObservation> previous_updates_;
   std::vector<BatchObservation> previous_statistics_;
 

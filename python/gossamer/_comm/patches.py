@@ -5,7 +5,9 @@ a steady step. The address of PyTorch's store is confined before PyTorch is impo
 """
 
 import contextlib
+import contextvars
 import functools
+import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
@@ -228,29 +230,41 @@ def hide_gpu_from_nccl() -> contextlib.AbstractContextManager[None]:
 def redirect_clipping(
     replacement: Callable[[str, list[Tensor]], Callable[..., Any] | None],
 ) -> Iterator[None]:
-    """Lets other functions take the place of those in ``torch.nn.utils`` that clip gradients.
+    """Lets other functions take the place of those in ``torch.nn.utils`` that clip or measure gradients.
 
     A script may have imported them by name, so replacing the module's attributes would miss its calls. Each
     is a decorator's wrapper, however, and this replaces the function that the wrapper calls.
 
     Args:
-        replacement: Takes the name of the function and the parameters of a call. It returns what to call with
-            the same arguments instead, or None.
+        replacement: Takes the name of the function and the tensors of a call. It returns what to call with
+            the same arguments instead, or None. It does not see the calls that PyTorch's own code makes.
 
     Raises:
         ConfigError: This release of PyTorch defines the functions in another way.
     """
+    in_original = contextvars.ContextVar("in_original", default=False)
 
     def redirected(name: str, original: Callable[..., Any]) -> Callable[..., Any]:
-        def clip(parameters: Any, *args: Any, **kwargs: Any) -> Any:
-            listed = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-            function = replacement(name, listed) or original
-            return function(listed or parameters, *args, **kwargs)  # PyTorch warns about an empty generator
+        first = next(iter(inspect.signature(original).parameters))
+
+        def clip(*args: Any, **kwargs: Any) -> Any:
+            if in_original.get() or not (args or first in kwargs):
+                return original(*args, **kwargs)
+            given, *rest = args or [kwargs.pop(first)]
+            listed = [given] if isinstance(given, Tensor) else list(given)
+            function = replacement(name, listed)
+            if function:
+                return function(listed, *rest, **kwargs)
+            token = in_original.set(True)
+            try:
+                return original(listed or given, *rest, **kwargs)  # PyTorch warns about an empty generator
+            finally:
+                in_original.reset(token)
 
         return torch.compiler.disable(clip)
 
     with contextlib.ExitStack() as patches:
-        for name in "clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_":
+        for name in "clip_grad_norm_", "clip_grad_value_", "clip_grads_with_norm_", "get_total_norm":
             wrapper = getattr(nn.utils, name)
             original = getattr(wrapper, "__wrapped__", None)
             cell = next((cell for cell in wrapper.__closure__ or () if cell.cell_contents is original), None)

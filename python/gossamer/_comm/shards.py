@@ -9,6 +9,7 @@ import bisect
 import contextlib
 import functools
 import hashlib
+import inspect
 import itertools
 from typing import Any, NamedTuple
 
@@ -140,7 +141,8 @@ class ShardMap:
         owned = [gradient for gradient in self.select_owned(gradients).values() if gradient.numel()]
         norms = torch.zeros(self._group.size, dtype=torch.float32, device=self._device)
         if owned:
-            norms[self._group.rank] = nn.utils.get_total_norm(owned, norm_type)
+            measure = inspect.unwrap(nn.utils.get_total_norm)  # the wrapper may be redirected to this peer
+            norms[self._group.rank] = measure(owned, norm_type)
         self._group.gather_in_place(norms)
         total: Tensor = torch.linalg.vector_norm(norms, norm_type)
         if gradients:

@@ -21,6 +21,7 @@ from .._runtime.errors import ConfigError
 from .estimator import HostCopies
 from .late_spikes import DECISION_SIZE, LateSpikes, settle
 from .lr_scale import LrScale
+from .mean_norm import MeanNorm
 
 
 class Clipping(NamedTuple):
@@ -62,13 +63,17 @@ class BatchStatistics:
         copies: Brings measurements to the host.
         spikes: Lets a call return before its result is known.
         lr_scale: The multipliers of the updates that follow.
+        norms: Answers the calls that only measure.
     """
 
-    def __init__(self, comm: Communicator, copies: HostCopies, spikes: LateSpikes, lr_scale: LrScale) -> None:
+    def __init__(
+        self, comm: Communicator, copies: HostCopies, spikes: LateSpikes, lr_scale: LrScale, norms: MeanNorm
+    ) -> None:
         self._comm = comm
         self._copies = copies
         self._spikes = spikes
         self._lr_scale = lr_scale
+        self._norms = norms
 
     @property
     def is_exact(self) -> bool:
@@ -128,6 +133,8 @@ class BatchStatistics:
             found = local_parts(found)
         gradients = {index: grad for index, grad in zip(indices, found, strict=True) if grad is not None}
         trained = [index for index in indices if index in gradients or parameters[index].requires_grad]
+        if max_norm == math.inf and self._norms.is_enabled and not self.is_exact:
+            return Clipping(self.measure(indices))
         # Such a call must not take the place of the next step's, which the other peers are going to make.
         call = comm.rule.begin_clipping(trained, max_norm, comm.peer.evaluating or has_overflowed)
         if call.may_settle_late:
@@ -157,6 +164,20 @@ class BatchStatistics:
             for index, (saved, weight) in additions.items():
                 gradients[index].add_(saved.to(comm.flat.device), alpha=weight)
         return Clipping(norm, gradients.keys(), factor, additions.keys())
+
+    def measure(self, indices: list[int], *, unreduced_in: int = 0) -> Tensor:
+        """Returns ``MeanNorm.estimate()`` as a norm. Only shards need a collective, as in PyTorch."""
+        node, parameters = self._comm.node, self._comm.flat.parameters
+        trained: dict[int, Tensor] = {
+            i: parameters[i] for i in indices if parameters[i].grad is not None or parameters[i].requires_grad
+        }
+        if node and node.shards:
+            trained = node.shards.select_owned(trained)
+        gradients = [(index, parameter.grad) for index, parameter in trained.items()]
+        squared = self._norms.estimate(gradients, unreduced_in=unreduced_in).reshape(1)
+        if node and node.shards:
+            node.average(squared.mul_(node.size))
+        return squared[0].sqrt().float()
 
     def _decide(
         self, call: ClippingCall, table: GradientTable, gradients: dict[int, Tensor]
@@ -214,9 +235,11 @@ class BatchStatistics:
             with torch.no_grad():
                 return node.shards.clip(gradients, max_norm, norm_type)
         parameters = self._comm.flat.parameters
-        norm = nn.utils.get_total_norm(list(gradients.values()), norm_type)
-        scale = inspect.unwrap(nn.utils.clip_grads_with_norm_)  # the wrapper may be redirected to this peer
+        # The wrappers may be redirected to this peer.
+        measure = inspect.unwrap(nn.utils.get_total_norm)
+        scale = inspect.unwrap(nn.utils.clip_grads_with_norm_)
         with torch.no_grad():
+            norm: Tensor = measure(list(gradients.values()), norm_type)
             scale([parameters[index] for index in indices], max_norm, norm)
         return norm
 

@@ -10,6 +10,7 @@ from .estimator import Estimator, Update
 from .inner_momentum import InnerMomentum
 from .late_spikes import LateSpikes
 from .lr_scale import AdagradSums, LrScale
+from .mean_norm import MeanNorm
 from .optimizer_set import OptimizerSet
 from .rare_rows import SparseRowScale, UnusedParameters
 from .rule_statistics import RuleStatistics
@@ -21,6 +22,7 @@ class Estimators(Estimator):
 
     Attributes:
         lr_scale: The learning-rate multiplier.
+        norms: The norm of the mean gradient, for calls that only measure it.
         spikes: What clipping leaves to the next step.
         statistics: The norms and means of the combined batch.
     """
@@ -29,7 +31,10 @@ class Estimators(Estimator):
         remembered = RuleStatistics(comm)
         self.lr_scale = LrScale(comm, optimizers, remembered.update_copies)
         self.spikes = LateSpikes(comm, remembered.statistic_copies)
-        self.statistics = BatchStatistics(comm, remembered.statistic_copies, self.spikes, self.lr_scale)
+        self.norms = MeanNorm(comm, remembered.update_copies)
+        self.statistics = BatchStatistics(
+            comm, remembered.statistic_copies, self.spikes, self.lr_scale, self.norms
+        )
         rows = SparseRowScale(comm)
         self._all: dict[str, Estimator] = {
             "moments": SharedMoments(comm, remembered.update_copies),  # the last one after an update
@@ -39,6 +44,7 @@ class Estimators(Estimator):
             "rows": rows,
             "adagrad": AdagradSums(comm),
             "spikes": self.spikes,  # at the end of a step, it needs the copies of the previous one
+            "norms": self.norms,
             "statistics": remembered,
         }
         self._before_update = self._methods("before_update")
@@ -84,7 +90,7 @@ class Estimators(Estimator):
         return {name: estimator.state_dict() for name, estimator in self._all.items()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        state = {"spikes": {}, **state}  # the first checkpoints have none
+        state = {"spikes": {}, "norms": {}, **state}  # the first checkpoints have neither
         if state.keys() != self._all.keys():
             raise ConfigError(
                 "the state was saved by another version of Gossamer; resume with that version, or take only "

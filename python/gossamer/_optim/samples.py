@@ -30,12 +30,12 @@ class _Table(NamedTuple):
 
 
 class Sampler:
-    """Reads the elements of each parameter that the rule has chosen."""
+    """Reads the elements of each parameter that are at ``positions``, or that the rule has chosen."""
 
-    def __init__(self, comm: Communicator) -> None:
+    def __init__(self, comm: Communicator, positions: list[_Positions] | None = None) -> None:
         self._comm = comm
         self._flat = comm.flat
-        self._positions = comm.rule.sample_positions
+        self._positions = positions or comm.rule.sample_positions
         self._tables: dict[tuple[tuple[int, ...] | None, tuple[_Form, ...]], _Table] = {}
 
     def zeros(self, index: int) -> Tensor:

@@ -2,10 +2,11 @@
 
 from collections.abc import Collection, Iterable
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from .._checks.all_checks import Checks
-from .._checks.privacy import require_local_gradients
+from .._checks.privacy import is_private, require_local_gradients
 from .._comm.communicator import Communicator
 from .._comm.early_gradients import EarlyGradients
 from .._comm.measures import measure_magnitudes
@@ -105,6 +106,7 @@ class GradientSync:
         self._guard = guard
         self._buffers = buffers
         self._checks = checks
+        self._norms = estimators.norms
         self.requests = SyncRequests()
         self.history = GradientHistory(comm)
 
@@ -249,6 +251,8 @@ class GradientSync:
             self._reduce_over_peers(is_first=self._state.reductions == 0)
             for check in self._checks:
                 check.gradients_reduced()
+        else:
+            self._observe(self._sample())
         self._reported.clear()
         self._unapplied = set(range(len(self._comm.flat.parameters)))
         self.history.remember()
@@ -285,17 +289,33 @@ class GradientSync:
                 self._early.discard()
             self._early.reset()
             self._guard.check_in_backward()  # other peers may reach its collectives without a backward pass
+        own = self._sample()
         if self._comm.sync_mode.reduces_in_backward:
             buffers = reducer.reduce(is_first)
             if buffers is not None:
                 self._buffers.receive(buffers)
+        self._observe(own)
         self._ready.clear()
+
+    def _sample(self) -> Tensor | None:
+        """Samples the gradients for the estimates of their norm, unless they must stay in this process."""
+        if not self._norms.is_enabled or is_private(self._comm):
+            return None
+        return self._norms.read_samples()
+
+    def _observe(self, own: Tensor | None) -> None:
+        """Call after a reduction, with the samples of this peer's gradients."""
+        if own is None:
+            return
+        mean = self._sample() if self._comm.sync_mode.reduces_in_backward else None
+        self._norms.observe(own, mean, accumulates=self._state.passes > 1)
 
     # Around the update
 
     def mark_applied(self, indices: Collection[int]) -> None:
         """Call when an optimizer begins to update these parameters. Another step needs new gradients."""
         self._unapplied.difference_update(indices)
+        self._norms.mark_applied(indices)
 
     def mark_skipped(self) -> None:
         """Call when the script gives up the gradients that no optimizer has applied."""

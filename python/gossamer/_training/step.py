@@ -113,6 +113,11 @@ class TrainingStep:
         """The largest learning rate of the last step, or NaN."""
         return self._last_lr
 
+    @property
+    def estimators(self) -> Estimators:
+        """What this peer knows about the gradients of the others."""
+        return self._estimators
+
     # The step's micro-batches
 
     def micro_batches(self) -> int:

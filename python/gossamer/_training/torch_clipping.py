@@ -1,5 +1,6 @@
-"""Gives PyTorch's functions for clipping the meaning that they have under DDP, where they see the mean."""
+"""Gives PyTorch's functions for gradient norms their meaning under DDP, where they see the mean."""
 
+import inspect
 import math
 from collections.abc import Callable
 from typing import Any, NoReturn
@@ -10,6 +11,8 @@ from .._checks.privacy import is_private
 from .._comm.communicator import Communicator
 from .._runtime.errors import ConfigError
 from .step import TrainingStep
+from .step_state import Phase
+from .total_norm import find_gradients, stand_ins
 
 
 class TorchClipping:
@@ -22,13 +25,16 @@ class TorchClipping:
     def __init__(self, comm: Communicator, step: TrainingStep) -> None:
         self._comm = comm
         self._step = step
-        self._estimates = comm.run.tuned and comm.group.size > 1
+        self._norms = step.estimators.norms
+        self._estimates = self._norms.is_enabled
         self.is_enabled = self._estimates or comm.flat.device.type == "cuda"
         self._clipped_in = 0, 0  # ``step.taken`` and ``step.optimizer_calls`` at the last call
         self._discards_before: dict[int, int] = {}  # ``step.discards`` at its first call, by a parameter's id
 
     def replacement(self, name: str, parameters: list[Tensor]) -> Callable[..., Any] | None:
         """Returns the method for a call of that function, or None if PyTorch's code is right for it."""
+        if name == "get_total_norm":
+            return self.get_total_norm if self._needs_estimate(parameters) else None
         if not any(id(parameter) in self._comm.flat.index for parameter in parameters):
             return None
         # DDP has only the local gradient under no_sync() too, and Opacus must not reveal its norm.
@@ -39,6 +45,38 @@ class TorchClipping:
             return None
         method: Callable[..., Any] = getattr(self, name)
         return method
+
+    def _needs_estimate(self, tensors: list[Tensor]) -> bool:
+        state, requests = self._step.state, self._step.sync.requests
+        if not self._estimates or not requests.enabled or is_private(self._comm):
+            return False
+        if state.phase is Phase.ACCUMULATING and state.has_backward:  # DDP would not have reduced that pass
+            return False
+        if self._norms.is_averaged and not self._unreduced_in():
+            return False
+        return any(index is not None for index in find_gradients(self._comm.flat, tensors))
+
+    def _unreduced_in(self) -> int:
+        """Returns the argument for ``MeanNorm.estimate()``. A measurement must not start a reduction."""
+        step = self._step
+        if step.state.is_reduced or (step.state.phase is Phase.COUNTED and not self._are_new()):
+            return 0
+        return self._comm.node_size if step.sync.node.reduces else 1
+
+    def _are_new(self) -> bool:
+        """Returns whether the script or a CUDA graph has replaced the gradients of the last step."""
+        sync = self._step.sync
+        if sync.requests.was_disabled or sync.history.replaced(range(len(self._comm.flat.parameters))):
+            return True
+        return sync.history.any_written() and not self._step.state.overflowed  # GradScaler unscales those
+
+    def get_total_norm(
+        self, tensors: list[Tensor], norm_type: float = 2.0, *args: Any, **kwargs: Any
+    ) -> Tensor:
+        if float(norm_type) == 2:  # there is no estimate of other norms
+            tensors = stand_ins(self._comm.flat, self._norms, tensors, self._unreduced_in())
+        norm: Tensor = inspect.unwrap(nn.utils.get_total_norm)(tensors, norm_type, *args, **kwargs)
+        return norm
 
     def clip_grad_norm_(
         self,
@@ -51,10 +89,15 @@ class TorchClipping:
         max_norm, norm_type = float(max_norm), float(norm_type)
         if max_norm == math.inf and norm_type != 2:  # only a measurement, for which there is no estimate
             gradients = [parameter.grad for parameter in parameters if parameter.grad is not None]
-            return nn.utils.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
+            return self.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
         if max_norm < math.inf:
             self._reject_separate_gradients(parameters)
-        norm = self._step.clip(parameters, max_norm, norm_type)
+        if max_norm == math.inf and (processes := self._unreduced_in()):
+            statistics = self._step.estimators.statistics
+            indices = statistics.validate_clipping(parameters, norm_type)
+            norm = statistics.measure(indices, unreduced_in=processes)
+        else:
+            norm = self._step.clip(parameters, max_norm, norm_type)
         if error_if_nonfinite and not norm.isfinite():
             raise RuntimeError("the norm of the gradients is non-finite, and error_if_nonfinite is set")
         return norm

@@ -49,7 +49,12 @@ bool samples_are_aligned(const ExchangeSession& session);
 class AsyncAllReduce {
  public:
   // Tells apart the instances that share a topic. The values are part of the protocol.
-  enum class Series : std::uint8_t { batch_statistics = 1, gradient_samples = 2, second_moments = 3 };
+  enum class Series : std::uint8_t {
+    batch_statistics = 1,
+    gradient_samples = 2,
+    second_moments = 3,
+    sample_means = 4,
+  };
   // Delivers an encoded wire::StatisticsMessage.
   using Send = std::function<Result<>(PeerId to, std::string message)>;
 

@@ -55,6 +55,9 @@ SampleExchange::SampleExchange(ExchangeSession& session, const LocalGroup& group
           [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)),
       moment_sums_(
           session, elastic, AsyncAllReduce::Series::second_moments, MomentSharing::add,
+          [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)),
+      sample_sums_(
+          session, elastic, AsyncAllReduce::Series::sample_means, SampleMeans::add,
           [this] { return exchange_messages(); }, std::bind_front(&SampleExchange::post, this)) {}
 
 Result<> SampleExchange::answer() {
@@ -131,6 +134,8 @@ bool SampleExchange::receive(PeerId from, std::string_view bytes) {
       shadow_sums_.receive(stage);
     else if (moment_sums_.accepts(stage))
       moment_sums_.receive(stage);
+    else if (sample_sums_.accepts(stage))
+      sample_sums_.receive(stage);
     else
       return false;
   }
@@ -167,6 +172,7 @@ Result<> SampleExchange::send_replies() {
   }
   GOSSAMER_TRY(shadow_sums_.advance());
   GOSSAMER_TRY(moment_sums_.advance());
+  GOSSAMER_TRY(sample_sums_.advance());
   GOSSAMER_TRY(norms_.answer());
   return sums_.advance();
 }
@@ -201,6 +207,7 @@ Result<> SampleExchange::before_exchange(UpdateStatistics& statistics, std::uint
   const bool in_pairs = session_.looks_ahead() && !session_.has_slow_link();
   const auto send_all = [&]() -> Result<> {
     if (step_has_sums_) GOSSAMER_TRY(sums_.begin(statistics.batch(), step, in_pairs));
+    if (step_has_sums_) GOSSAMER_TRY(sample_sums_.begin(statistics.sample_means(), step, in_pairs));
     if (exchanges) GOSSAMER_TRY(send_samples(statistics.lr_scale(), step, in_pairs));
     return {};
   };
@@ -211,6 +218,7 @@ Result<> SampleExchange::before_exchange(UpdateStatistics& statistics, std::uint
 
 Result<> SampleExchange::after_exchange(UpdateStatistics& statistics, std::uint64_t step) {
   if (!step_has_sums_) return {};
+  GOSSAMER_TRY(sample_sums_.end(statistics.sample_means(), step));
   return sums_.end(statistics.batch(), step);
 }
 
@@ -253,6 +261,7 @@ Result<> SampleExchange::finish(UpdateStatistics& statistics, std::uint64_t step
   GOSSAMER_TRY(shadow_sums_.finish(statistics.lr_scale().shadow(), steps));
   GOSSAMER_TRY(moment_sums_.finish(statistics.lr_scale().moments(), steps));
   GOSSAMER_TRY(send_pending(statistics.lr_scale(), kNoMoreSamples));
+  GOSSAMER_TRY(sample_sums_.finish(statistics.sample_means(), steps));
   return sums_.finish(statistics.batch(), steps);
 }
 

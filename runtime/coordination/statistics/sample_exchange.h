@@ -1,9 +1,10 @@
 // Carries all statistics of the update rule between the peers, over the control plane. A Worker has one for
-// each session. It owns the topic kTrainingTopic, which five protocols share (statistics.proto):
+// each session. It owns the topic kTrainingTopic, which six protocols share (statistics.proto):
 //
 //   - an AsyncAllReduce of the batch statistics, for clipping and token counts;
 //   - an AsyncAllReduce of gradient samples, for the learning-rate multipliers;
 //   - an AsyncAllReduce of second moments, which is silent unless the shards are skewed;
+//   - an AsyncAllReduce of further samples, for the gradient norms that a script measures;
 //   - a NormExchange, for gradient spikes;
 //   - usage samples, which say which parameters and rows had gradients. This class sends them itself.
 //
@@ -83,6 +84,7 @@ class SampleExchange final : public Protocol {
   AsyncAllReduce sums_;                       // of the batch statistics
   AsyncAllReduce shadow_sums_;                // of the gradient samples
   AsyncAllReduce moment_sums_;                // of the second moments
+  AsyncAllReduce sample_sums_;                // of the SampleMeans
   bool step_has_sums_ = false;                // before_exchange() has sent batch statistics
   std::uint64_t sent_through_ = 0;            // the number of the latest exchange that has sent its sample
   std::optional<Sample> held_;                // waits to travel with the next step's messages

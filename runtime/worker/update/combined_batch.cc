@@ -25,6 +25,8 @@ static_assert(device::ClippingPlan::kPieces == BatchStatistics::kHistory);
 // In units of timeouts.stall. That is a minute by default, well below the timeouts of NCCL and Gloo.
 constexpr int kSpikeTimeoutStalls = 12;
 
+constexpr const char* kClippedNorms = "norm/clipped";
+
 // Identifies a set of tensors, whatever their order.
 std::uint32_t hash_of_subset(std::span<const std::uint32_t> tensors) {
   std::uint32_t hash = 0;
@@ -78,6 +80,8 @@ bool CombinedBatch::is_exact() const {
   return clips_after_reduction() || worker_.session().group().size() == 1;
 }
 
+std::size_t CombinedBatch::peers() const { return sampling_members(worker_.session()).size(); }
+
 // Whether this process has the history of its peer's gradient norms.
 bool CombinedBatch::keeps_norms() const {
   const LocalGroup& node = worker_.environment().node;
@@ -113,7 +117,7 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
                                            bool evaluating) {
   // Calls that only measure are often periodic, so they must not shift the numbers of the others.
   const bool only_measures = std::isinf(max_norm);
-  const std::string series = series_of_calls(only_measures ? "norm/measured" : "norm/clipped", evaluating);
+  const std::string series = series_of_calls(only_measures ? "norm/measured" : kClippedNorms, evaluating);
   const std::string name = name_of_call(series, statistics_.count_call(series));
   const std::uint32_t subset = hash_of_subset(tensors) + tag_of_shares();
 
@@ -139,7 +143,7 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
   }
 
   call.needs_value = keeps_norms();
-  call.estimate = statistics_.batch().squared_norm(name, sampling_members(session).size(), subset);
+  call.estimate = statistics_.batch().squared_norm(name, peers(), subset);
   // Other shares leave the mean gradient as it was, but change this peer's by a factor that depends on its
   // noise.
   if (growth_of_share() != 1 && !statistics_.batch().has_history(name, subset))
@@ -236,6 +240,17 @@ Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
   return outcome.squared_norm.value_or(estimate);
 }
 
+std::vector<std::pair<double, double>> CombinedBatch::clipped_norms(
+    std::span<const std::uint32_t> tensors) const {
+  constexpr std::uint32_t kSearchedCalls = 16;
+  const std::uint32_t subset = hash_of_subset(tensors) + tag_of_shares();
+  for (std::uint32_t number = 1; number <= kSearchedCalls; ++number) {
+    auto norms = statistics_.batch().past_squared_norms(name_of_call(kClippedNorms, number), peers(), subset);
+    if (!norms.empty()) return norms;
+  }
+  return {};
+}
+
 Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool evaluating) {
   const WorkerEnv& environment = worker_.environment();
   const std::string series = series_of_calls("mean/" + name, evaluating);
@@ -257,9 +272,8 @@ Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool ev
 
   // A step has more calls than usual if it has more micro-batches. Until a call has a history of its own, it
   // uses that of the call before it.
-  const std::size_t peers = sampling_members(worker_.session()).size();
   for (std::uint32_t earlier = number; earlier > 0; --earlier) {
-    call.estimate = statistics_.batch().mean(name_of_call(series, earlier), peers, call.observation.subset);
+    call.estimate = statistics_.batch().mean(name_of_call(series, earlier), peers(), call.observation.subset);
     const bool has_history = call.estimate.pieces.front().weight < 1;
     if (has_history) break;
   }

@@ -27,6 +27,8 @@
 #include <optional>
 #include <span>
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "gossip/update/update_statistics.h"
 #include "kernels/device/clipping_kernels.h"
@@ -86,6 +88,8 @@ class CombinedBatch {
   bool clips_after_reduction() const;
   // Whether the gradient that this step clips covers the batches of all peers.
   bool is_exact() const;
+  // The number of members whose batches it combines.
+  std::size_t peers() const;
 
   // Begins to clip the gradients of the trainable `tensors`. An infinite `max_norm` only measures them. Calls
   // made while `evaluating` the model are counted separately, and never wait.
@@ -101,6 +105,10 @@ class CombinedBatch {
                           const device::ClippingDecision& decision);
   // Tells the peers that settle the call `name` in this step not to wait for a sketch from this one.
   Result<> decline(const std::string& name);
+
+  // Returns BatchStatistics::past_squared_norms() of the first call that clips exactly these `tensors` in a
+  // step. It changes nothing, so a single process may ask.
+  std::vector<std::pair<double, double>> clipped_norms(std::span<const std::uint32_t> tensors) const;
 
   // Begins to average the number `name` over the peers. In a node, only local rank 0 gets an estimate.
   // Errors: invalid_argument if a step with `balance` repeats a name, as for each of its micro-batches.

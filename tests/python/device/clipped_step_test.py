@@ -83,5 +83,5 @@ def test_launches_do_not_grow_with_the_number_of_tensors():
         kernels = "SketchGradient", "DecideClipping", "SaveSpike", "ReadSamples"
         return [sum(count for name, count in counts[-1].items() if kernel in name) for kernel in kernels]
 
-    # The samples are those of the gradients, of the second moments and of the step counts.
-    assert launch(run, 2, 2) == launch(run, 2, 20) == [[1, 1, 1, 3]] * 2
+    # It samples the gradients before and after clipping, the second moments and the step counts.
+    assert launch(run, 2, 2) == launch(run, 2, 20) == [[1, 1, 1, 4]] * 2

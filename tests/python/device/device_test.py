@@ -575,6 +575,7 @@ def test_step_does_not_wait_for_its_kernels(tmp_path, peers, settings):
                     (loss := model(x).square().mean()).backward()
                     if step % 4 == 0:
                         gossip.clip_grad_norm_(math.inf)
+                        nn.utils.get_total_norm([parameter.grad for parameter in model.parameters()])
                     optimizer.step()
                     gossip.log(loss, accuracy=loss / 2)
 

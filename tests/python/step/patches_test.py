@@ -26,6 +26,7 @@ FOR_THE_UPDATE_RULE = {
     "cell of clip_grad_norm_",
     "cell of clip_grad_value_",
     "cell of _clip_grads_with_norm_",
+    "cell of _get_total_norm",
 }
 FOR_UNREGISTERED_OBJECTS = {
     "AveragedModel.update_parameters",

@@ -27,4 +27,4 @@ with gossamer.join(model, optimizer, "sgp", ring, transport=sys.argv[1], buffer_
 def test_barrier_of_the_script_may_follow_a_blocking_step(backend):
     world = {"WORLD_SIZE": 3, "MASTER_ADDR": "n1", "MASTER_PORT": 29500}
     for peer in [start(sys.executable, "-c", SCRIPT, backend, host=n, RANK=n, **world) for n in range(3)]:
-        wait_for(peer, seconds=60)
+        wait_for(peer)

@@ -361,12 +361,12 @@ def test_warns_about_unregistered_scheduler():
     def run():
         model = mlp()
         optimizer = adamw(model)
-        torch.optim.lr_scheduler.LinearLR(optimizer)
+        scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
         with (
             join(model, optimizer, membership={"mode": "elastic"}) as gossip,
             pytest.warns(match="not registered"),
         ):
-            train_in_loop(gossip, optimizer, 2)
+            train_in_loop(gossip, scheduler.optimizer, 2)
 
     launch(run, 1)
 

@@ -14,6 +14,7 @@
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/node/node_group.h"
 #include "runtime/session/process_discovery.h"
+#include "runtime/worker/jobs/job_directories.h"
 #include "runtime/worker/jobs/script.h"
 
 namespace gossamer {
@@ -129,6 +130,8 @@ void bind_functions(nb::module_& module) {
       },
       "device"_a, "Returns the address of the card that has this CUDA device.");
   module.def("has_foreign_members", &has_foreign_members, "Whether an invitation has formed this job.");
+  module.def("locate_other_job", &locate_other_job, "assigned"_a, "own_directory"_a, "path"_a,
+             "See runtime/worker/jobs/job_directories.h.");
   module.def(
       "check_json_depth",
       [](const nb::bytes& text) {

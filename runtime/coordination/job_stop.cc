@@ -148,17 +148,22 @@ std::set<PeerId> JobStop::confirmed() const {
   return confirmed_;
 }
 
-Result<> request_job_stop(const std::string& directory, const Clock& clock) {
+Result<> request_job_stop(const std::vector<std::string>& directories, const Clock& clock) {
+  const std::string& directory = directories.front();
   std::error_code ignored;
   if (!std::filesystem::is_directory(directory, ignored))
     return fail(Errc::not_found, fmt::format("{} is not a directory; name the job's --out", directory));
-  const std::string file = stop_file_in(directory);
-  GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
+  std::set<std::string> files;
+  for (const std::string& each : directories) files.insert(stop_file_in(each));
+  for (const std::string& file : files) GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
+  const auto is_waiting = [&](const std::string& file) { return std::filesystem::exists(file, ignored); };
   const Time deadline = clock.now() + kStopRequestLifetime;
-  while (clock.now() < deadline && std::filesystem::exists(file, ignored))
+  while (clock.now() < deadline && std::ranges::all_of(files, is_waiting))
     std::this_thread::sleep_for(std::chrono::milliseconds(50));
-  // Whoever removes the file decides, so a request that has failed cannot take effect later.
-  if (!std::filesystem::remove(file, ignored)) return {};
+  // Whoever removes a file decides, so a request that has failed cannot take effect later.
+  bool was_taken = false;
+  for (const std::string& file : files) was_taken |= !std::filesystem::remove(file, ignored);
+  if (was_taken) return {};
   return fail(Errc::not_found,
               fmt::format("no job is training in {}; name the job's --out, and run this command on a machine "
                           "that is in the job",

@@ -14,6 +14,7 @@
 #include <atomic>
 #include <set>
 #include <string>
+#include <vector>
 
 #include "runtime/coordination/life_cycle.h"
 #include "runtime/coordination/stop_state.h"
@@ -71,8 +72,8 @@ class JobStop final : public Protocol {
   std::set<PeerId> confirmed_;  // the peers that have sent or repeated the request
 };
 
-// Asks the job that writes to `directory` to stop, and waits until one of its peers has taken the request.
-// Errors: not_found if none does; io.
-Result<> request_job_stop(const std::string& directory, const Clock& clock);
+// Asks the job that writes to one of `directories` to stop, and waits until one of its peers has taken the
+// request. Errors: not_found if none does, which names the first directory; io.
+Result<> request_job_stop(const std::vector<std::string>& directories, const Clock& clock);
 
 }  // namespace gossamer

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
-from .._core import ErrorCode, StateSource, exit_code
+from .._core import ErrorCode, StateSource, exit_code, locate_other_job
 from . import clean_exit, rng
 from .errors import ConfigError, Error, FinishedJobError, PeerLostError
 from .peer import StrPath, WorkerHandle, logger
@@ -172,7 +172,7 @@ class ExplicitLoop:
     def names_step(self, directory: StrPath) -> bool:
         """Collective: whether ``directory`` is one step of a run, which ``resume()`` can only read."""
         with self._peer.guard(recoverable=False):
-            return self._checkpointer.names_step(os.fspath(directory))
+            return self._checkpointer.names_step(self._locate(directory))
 
     def resume(self, directory: StrPath, read_only: bool) -> StateSource:
         """Implements ``resume()``.
@@ -184,26 +184,31 @@ class ExplicitLoop:
             self._continues = True
             self._own_source = self._load(lambda: self._peer.resume(directory))
             return self._own_source
-        self._check_source(directory)
+        path = self._locate(directory)
+        self._check_source(path)
         source = self.continue_run()
         if source != StateSource.NONE:
             return source
         if self._own_source != StateSource.NONE and self._checkpointer.is_at_resumed_step:
             return self._own_source
-        source = self._load(lambda: self._peer.resume(directory, read_only=True))
+        source = self._load(lambda: self._peer.resume(path, read_only=True))
         self._has_read_other_run = True
         return source
 
-    def _check_source(self, directory: StrPath) -> None:
+    def _locate(self, directory: StrPath) -> str:
+        """Under ``--out``, the script's other jobs have not written to their own ``out``."""
+        return locate_other_job(os.environ.get("GOSSAMER_OUT", ""), self._output_dir, os.fspath(directory))
+
+    def _check_source(self, path: str) -> None:
         default = f"{self._output_dir}/checkpoints" if self._output_dir else ""
         with self._peer.guard(recoverable=False):
-            self._checkpointer.check_source(os.fspath(directory), default)
+            self._checkpointer.check_source(path, default)
 
     def start_from(self, directory: StrPath) -> bool:
         """Implements ``start_from()``."""
-        self._check_source(directory)
+        path = self._locate(directory)
+        self._check_source(path)
         self.continue_run()
-        path = os.fspath(directory)
         source = self._load(
             lambda: StateSource.WEIGHTS if self._checkpointer.start_from(path) else StateSource.NONE
         )

@@ -52,6 +52,18 @@ int number_of_directory(const std::string& assigned, const fs::path& directory) 
   return std::max(number, 1);
 }
 
+// Returns OUT, and the numbered directories that have a label.
+std::vector<NumberedDirectory> list_job_directories(const std::string& assigned) {
+  std::vector<NumberedDirectory> directories = {{assigned}};
+  std::error_code ignored;
+  const fs::path parent = fs::absolute(assigned + "-", ignored).parent_path();
+  for (const fs::directory_entry& entry : fs::directory_iterator(parent, ignored)) {
+    const NumberedDirectory directory{assigned, number_of_directory(assigned, entry.path())};
+    if (directory.number > 1 && directory.label()) directories.push_back(directory);
+  }
+  return directories;
+}
+
 // A script may derive its `out` from OUT, which the user may then rename.
 std::string name_of_out(const std::string& assigned, const std::string& own_out) {
   if (own_out.empty()) return "";
@@ -109,6 +121,26 @@ bool has_saved_state(const fs::path& directory) {
          std::ranges::any_of(fs::directory_iterator(directory, ignored), has_member_files);
 }
 
+std::vector<std::string> directories_of_jobs(const std::string& assigned) {
+  std::vector<std::string> paths;
+  for (const NumberedDirectory& directory : list_job_directories(assigned)) paths.push_back(directory.path());
+  return paths;
+}
+
+std::string locate_other_job(const std::string& assigned, const std::string& own_directory,
+                             const std::string& path) {
+  if (assigned.empty()) return path;
+  const std::string name = name_of_out(assigned, path);
+  std::error_code ignored;
+  for (const NumberedDirectory& directory : list_job_directories(assigned)) {
+    const std::string label = directory.label().value_or("");
+    if (label.empty() || fs::equivalent(directory.path(), own_directory, ignored)) continue;
+    if (name == label || (name + "/").starts_with(label + "/checkpoints/"))
+      return directory.path() + name.substr(label.size());
+  }
+  return path;
+}
+
 JobDirectories::Job JobDirectories::add(const std::string& assigned, const std::string& own_out) {
   const std::string name = name_of_out(assigned.empty() ? "." : assigned, own_out);
   const int count = ++jobs_by_name_[name];
@@ -119,13 +151,8 @@ JobDirectories::Job JobDirectories::add(const std::string& assigned, const std::
 }
 
 Result<std::string> JobDirectories::find(const Job& job) const {
-  if (NumberedDirectory{job.assigned}.label() == job.label) return job.assigned;
-  std::error_code ignored;
-  const fs::path parent = fs::absolute(job.assigned + "-", ignored).parent_path();
-  for (const fs::directory_entry& entry : fs::directory_iterator(parent, ignored)) {
-    const NumberedDirectory directory{job.assigned, number_of_directory(job.assigned, entry.path())};
-    if (directory.number > 1 && directory.label() == job.label) return directory.path();
-  }
+  for (const NumberedDirectory& directory : list_job_directories(job.assigned))
+    if (directory.label() == job.label) return directory.path();
   return find_new(job);
 }
 

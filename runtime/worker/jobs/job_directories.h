@@ -12,6 +12,7 @@
 #include <filesystem>
 #include <map>
 #include <string>
+#include <vector>
 
 #include "base/result.h"
 
@@ -19,6 +20,14 @@ namespace gossamer {
 
 // Whether a run has saved checkpoints, or has begun to, in `directory` or directly below it.
 bool has_saved_state(const std::filesystem::path& directory);
+
+// Returns OUT, and then those of OUT-2, OUT-3 and so on that belong to it.
+std::vector<std::string> directories_of_jobs(const std::string& assigned);
+
+// Returns where to read a run that a script names by the `out` of one of its other jobs, or by the
+// checkpoints in that. Any other `path` stays as it is. `own_directory` is that of the job that reads.
+std::string locate_other_job(const std::string& assigned, const std::string& own_directory,
+                             const std::string& path);
 
 class JobDirectories {
  public:

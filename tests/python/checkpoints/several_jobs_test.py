@@ -113,3 +113,35 @@ def test_ambiguous_directories_of_an_earlier_release_resume_as_the_error_says(jo
     remove_labels()
     follow_advice(*jobs, choice=choice)
     assert complete(*jobs)[-1] == ("run-2", "resumed")
+
+
+STAGES = """
+import sys, numpy, gossamer
+for out in "out/first", "out/second":
+    session = gossamer.Session(model := numpy.zeros(1, "float32"), out=out)
+    if out == "out/second":
+        session.start_from(sys.argv[2])
+        print("starts at", round(model[0]))
+    for step in session.steps(3):
+        model += int(sys.argv[1])
+        session.exchange(model, 1.0)
+    session.finish(model)
+"""
+
+
+@pytest.mark.parametrize(
+    "source", ["out/first", pytest.param("./out/first/checkpoints/", marks=pytest.mark.long)]
+)
+def test_job_starts_from_the_earlier_job_of_its_own_run(source):
+    Path("train.py").write_text(STAGES)
+    assert "starts at 3" in subprocess.check_output([sys.executable, "train.py", "1", source], text=True)
+    assert "starts at 15" in start("5", source).stdout
+
+
+def test_stop_command_reaches_a_later_job():
+    stops = "subprocess.Popen(['gossamer', 'stop', 'run/'])"
+    waits = "        time.sleep(0.01 * bool(stops))\n        trained += 1"
+    script = SCRIPT.replace("session.request_stop()", stops).replace("        trained += 1", waits)
+    Path("train.py").write_text("import subprocess, time" + script.replace("(6)", "(3000 if stops else 6)"))
+    stop("a:1", "b:2")
+    assert not list(Path().glob("run*/.stop*"))

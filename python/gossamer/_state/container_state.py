@@ -1,6 +1,7 @@
 """Lets ``register_state()`` take lists and dicts of plain values, tensors and objects, in any nesting."""
 
 import collections
+import functools
 from collections.abc import Iterator, Mapping, MutableMapping
 from typing import Any
 
@@ -14,6 +15,7 @@ from .tensor_state import Origins, TensorState
 
 _LISTS = list, collections.deque
 _SCALARS = {type(None), bool, int, float, str}
+_FACTORIES: dict[str, Any] = {kind.__name__: kind for kind in (int, float, str, list, dict, set)}
 
 
 class ContainerState:
@@ -48,6 +50,7 @@ class ContainerState:
         changes = {path: int(self._origins.change_of(path, array)) for path, array in self._arrays()}
         return {
             "values": _values(self.source),
+            "kinds": dict(_kinds(self.source, self._name)),
             "changes": changes,
             "members": list(self.members()),
             "first_keys": self._first_keys,
@@ -85,11 +88,13 @@ class ContainerState:
             return own
         are_mappings = isinstance(own, Mapping) and isinstance(saved, Mapping)
         if not (are_mappings or (isinstance(own, (tuple, *_LISTS)) and isinstance(saved, list | tuple))):
-            return saved
+            return _rebuild(saved, path, state.get("kinds", {}))
 
         old = dict(_entries(own))
+        if isinstance(own, collections.defaultdict) and own.default_factory:  # it knows the values' types
+            old |= {key: own[key] for key, item in saved.items() if _is_container(item)}
         merged = {
-            key: self._merge(old[key], item, f"{path}.{key}", state) if key in old else item
+            key: self._merge(old.get(key), item, f"{path}.{key}", state)
             for key, item in _entries(saved)
             if key in old or item is not None or f"{path}.{key}" not in state["members"]
         }
@@ -112,6 +117,46 @@ def _refill(container: Any, entries: dict[Any, Any]) -> Any:
     container.clear()
     container.extend(items)
     return container
+
+
+def _kinds(value: Any, path: str) -> Iterator[tuple[str, tuple[str, Any]]]:
+    """Describes the containers whose behaviour ``_values()`` loses."""
+    if not _is_container(value):
+        return
+    if isinstance(value, collections.deque):
+        yield path, ("deque", value.maxlen)
+    elif isinstance(value, collections.OrderedDict):
+        yield path, ("OrderedDict", None)
+    elif isinstance(value, collections.defaultdict) and value.default_factory in _FACTORIES.values():
+        yield path, ("defaultdict", getattr(value.default_factory, "__name__", None))
+    elif isinstance(value, tuple) and hasattr(value, "_fields"):
+        yield path, ("namedtuple", (type(value).__name__, value._fields))
+    for key, item in _entries(value):
+        if type(item) not in _SCALARS:
+            yield from _kinds(item, f"{path}.{key}")
+
+
+def _rebuild(saved: Any, path: str, kinds: Mapping[str, tuple[str, Any]]) -> Any:
+    """Reverses ``_values()`` for a container that the script has yet to create."""
+    if not _is_container(saved):
+        return saved
+    entries = {key: _rebuild(item, f"{path}.{key}", kinds) for key, item in _entries(saved)}
+    match kinds.get(path):
+        case "deque", maxlen:
+            return collections.deque(entries.values(), maxlen)
+        case "OrderedDict", _:
+            return collections.OrderedDict(entries)
+        case "defaultdict", factory:
+            return collections.defaultdict(_FACTORIES[factory], entries)
+        case "namedtuple", (name, fields):
+            return _named_tuple(name, fields)(*entries.values())
+    return _refill(saved, entries)
+
+
+@functools.lru_cache
+def _named_tuple(name: str, fields: tuple[str, ...]) -> Any:
+    """Makes a new class, because a checkpoint must not choose among the script's."""
+    return collections.namedtuple(name, fields, rename=True)
 
 
 def _form_of(value: Any) -> Any:

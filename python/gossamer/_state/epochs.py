@@ -18,6 +18,7 @@ from .._data.shares import Shares
 from .._runtime.errors import ConfigError
 from .._runtime.loop import ExplicitLoop, check_total
 from .._runtime.peer import logger
+from .epoch_start import EpochStart
 from .epochs_migration import migrate
 
 
@@ -56,6 +57,7 @@ class Epochs:
         elastic: Whether the run is elastic.
         registered: A view of the objects of ``register_state()``.
         comm: For the comparison of the shards.
+        start: Watches the script's code before the batches of each epoch.
 
     Attributes:
         ending: The epoch whose batches have run out, until the script asks for the next one.
@@ -71,9 +73,10 @@ class Epochs:
         elastic: bool,
         registered: Collection[Any],
         comm: Communicator,
+        start: EpochStart,
     ) -> None:
         self._shares, self._registered, self._comm = shares, registered, comm
-        self._elastic = elastic
+        self._elastic, self._epoch_start = elastic, start
         self.ending: int | None = None
         self.left_at: dict[str, Any] = {}
         self.skip_schedules: Callable[[int], bool] = lambda epoch: False
@@ -246,7 +249,11 @@ class Epochs:
             epoch = self._open = at.epoch
             batches = self._begin(loop, group, repeat)
             loop.set_planned_steps(self._planned_steps(total))
-            yield epoch, batches
+            self._epoch_start.begin(epoch, continues=not (repeat or self._shares.accepts_changed_job))
+            try:
+                yield epoch, batches
+            finally:
+                self._epoch_start.end()
             if self._open == at.epoch:  # the script has left the epoch early
                 loop.set_total(None)
                 self._end(loop.step)
@@ -360,6 +367,7 @@ class Epochs:
 
     def _iterate(self, loop: ExplicitLoop, epoch: int, group: int | None, repeat: bool) -> Iterator[Any]:
         reader = self._reader
+        self._epoch_start.end()
         if self._open == self._at.epoch == epoch:
             reader.measure()
         while self._open == self._at.epoch == epoch:

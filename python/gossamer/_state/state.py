@@ -26,6 +26,7 @@ from .._runtime.errors import ConfigError, printable
 from .._runtime.generator_state import set_states, states_of
 from .adapters import adapt, belongs_to_rank
 from .container_state import ContainerState
+from .epoch_start import EpochStart
 from .epochs import Epochs
 from .magnitudes import StateMagnitudes
 from .model_state import ModelState
@@ -107,7 +108,8 @@ class TrainingState:
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._elastic = comm.run.elastic
         self.shares = Shares(comm)
-        self.epochs = Epochs(self.shares, self._elastic, self._objects.values(), comm)
+        start = EpochStart(optimizers, self.random_state, self.set_random_state, self._keep_light_objects)
+        self.epochs = Epochs(self.shares, self._elastic, self._objects.values(), comm, start)
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self._registered = RegisteredObjects(
             comm, checkpointer, self._objects, self.epochs, self._schedulers, self._forms
@@ -125,7 +127,7 @@ class TrainingState:
         self.on_undo: Callable[[], None] = lambda: None
         self.unregistered = UnregisteredObjects(comm, optimizers, self._objects.values())
         self.scalers = Scalers(optimizers, self._objects.values())
-        self.records: dict[str, StatePart] = {"unregistered": self.unregistered}
+        self.records: dict[str, StatePart] = {"unregistered": self.unregistered, "epoch_start": start}
 
     def register(self, objects: Mapping[str, Any], owner: str | None = None) -> None:
         if owner not in (None, "job", "rank"):
@@ -152,6 +154,14 @@ class TrainingState:
     def _keep(self, objects: Mapping[str, Stateful]) -> None:
         if self._kept:
             self._kept.add({name: value for name, value in objects.items() if not is_loader(value)})
+
+    def _keep_light_objects(self) -> KeptState:
+        """Leaves out what trains or serves data, and the schedulers that keep count of their calls."""
+        kept = KeptState({}, self._gpu, self._registered.reload)
+        for name, value in self._objects.items():
+            if not (isinstance(value, nn.Module | Optimizer | LRScheduler) or is_loader(value)):
+                kept.add({name: value})
+        return kept
 
     def _add_new_members(self) -> dict[str, Stateful]:
         """Registers the objects that the script has put into registered containers, and returns them."""
@@ -231,12 +241,12 @@ class TrainingState:
         return {name: value for name, value in self._objects.items() if isinstance(value, nn.Module)}
 
     def averaged_models(self) -> dict[str, nn.Module]:
-        """Returns each ``AveragedModel`` in the modules that belong to the job."""
+        """Returns each ``AveragedModel`` in the job's modules, unless this process has not updated it."""
         return {
             path: part
             for name, module in self.modules_by_name().items()
             for path, part in module.named_modules(prefix=name)
-            if isinstance(part, AveragedModel) and name not in self._registered.of_rank
+            if isinstance(part, AveragedModel) and name not in self._registered.of_rank and part.n_averaged
         }
 
     def read_saved_tensors(self) -> None:

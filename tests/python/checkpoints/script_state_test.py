@@ -204,6 +204,29 @@ def test_containers_are_restored_in_place(stop):
     check_resumes(script, stop)
 
 
+Sample = collections.namedtuple("Sample", "value step")
+
+
+def test_containers_that_appear_during_training_keep_their_behaviour():
+    def script(job):
+        windows = collections.defaultdict(lambda: collections.deque(maxlen=3))
+        tables = collections.defaultdict(lambda: collections.defaultdict(lambda: 10))
+        state = {"replay": []}
+        job.join(windows=windows, tables=tables, state=state)
+        for step in job.steps(8):
+            windows["steps"].append(step)
+            tables["train"][step % 7] += 1
+            state.setdefault("window", collections.deque(maxlen=2)).append(step)
+            state.setdefault("sums", collections.defaultdict(float))[step] += 1
+            state.setdefault("recent", collections.OrderedDict(a=1, b=2)).move_to_end("ab"[step % 2])
+            state["replay"].append(Sample(torch.tensor(float(step)), step))
+            job.step(sum(sample.value for sample in state["replay"]) / 10)
+        return list(windows["steps"]), dict(tables["train"]), list(state["window"]), list(state["recent"])
+
+    counts = {0: 12, **dict.fromkeys(range(1, 7), 11)}
+    assert check_resumes(script, 2, 4) == 2 * [([5, 6, 7], counts, [6, 7], ["a", "b"])]
+
+
 def test_container_of_tensors_may_gain_other_values():
     def script(job):
         best, recent = {"loss": torch.tensor(math.inf)}, [torch.zeros(2)]
@@ -509,3 +532,59 @@ def test_optimizer_inside_another_is_saved(kind, inner):
                 job.step()
 
     check_resumes(script, 2, 6)
+
+
+# The code before the batches of an epoch
+
+
+def train_epochs(job, before_batches, per_step=lambda: None):
+    for epoch, batches in job.gossip.epochs(range(4), 3):
+        shift_of = before_batches(epoch)
+        for index in batches:
+            job.step(shift_of(index))
+            per_step()
+            if job.gossip.step == job.stop:
+                job.gossip.request_stop()
+
+
+@pytest.mark.long_except("stops0")
+@pytest.mark.parametrize("stops", [(2, 5, 6), (4, 8), (11,)])
+def test_code_before_the_batches_has_its_effect_once(stops):
+    def script(job):
+        generator, order, sums = random.Random(1), [0, 1, 2, 3], {"steps": 0, "of epochs": []}
+        job.join(generator=generator, order=order, sums=sums)
+
+        def before_batches(epoch):
+            sums["of epochs"].append(sums["steps"])
+            sums["steps"] = 0
+            if epoch > 0:
+                job.optimizer.param_groups[0]["lr"] *= 0.5
+            generator.shuffle(order)
+            permutation = torch.randperm(4)
+            return lambda index: permutation[order[index]]
+
+        def per_step():
+            sums["steps"] += 1
+            generator.random()
+
+        train_epochs(job, before_batches, per_step)
+        return sums["of epochs"], job.optimizer.param_groups[0]["lr"]
+
+    assert check_resumes(script, *stops) == 2 * [([0, 4, 4], 0.025)]
+
+
+def test_edited_rate_of_an_epoch_applies_to_its_remaining_batches():
+    def script(job, base):
+        job.join()
+        rates = []
+
+        def before_batches(epoch):
+            job.optimizer.param_groups[0]["lr"] = base / (1 + epoch)
+            return float
+
+        train_epochs(job, before_batches, lambda: rates.append(job.optimizer.param_groups[0]["lr"]))
+        return rates
+
+    assert run(functools.partial(script, base=0.1), "job", 6) == [None, None]
+    rates, _ = run(functools.partial(script, base=0.06), "job")[0]
+    assert rates[-5:] == [0.03, *[0.02] * 4]

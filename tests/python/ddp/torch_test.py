@@ -751,18 +751,22 @@ def test_finish_averages_the_registered_averages_of_the_job(algorithm):
     def run():
         model = mlp(norm=True)
         optimizer = sgd(model)
-        names = "job", "listed", "rank", "unregistered", "only on rank 0"
+        names = "job", "listed", "rank", "unregistered", "only on rank 0", "updated on rank 0"
         averages = {name: torch.optim.swa_utils.AveragedModel(model, use_buffers=True) for name in names}
         teacher = copy.deepcopy(model)
         with join(model, optimizer, algorithm) as gossip:
             gossip.register_state(ema=averages["job"], others=[averages["listed"], teacher])
             gossip.register_state(own=averages["rank"], owner="rank")
+            gossip.register_state(exported=averages["updated on rank 0"])
             if gossip.rank == 0:
                 gossip.register_state(lone=averages["only on rank 0"])
             for step in range(3):
                 train(model, optimizer, 1, step)
-                for average in averages.values():
-                    average.update_parameters(model)
+                for name, average in averages.items():
+                    if name != "updated on rank 0" or gossip.rank == 0:
+                        average.update_parameters(model)
+            if gossip.rank != 0:
+                del averages["updated on rank 0"]
             nn.init.constant_(next(teacher.parameters()), gossip.rank)
             local = copy.deepcopy(averages["job"].state_dict())
         assert (next(teacher.parameters()) == gossip.rank).all()

@@ -195,10 +195,11 @@ TEST(Node, MismatchedOperationsFailEverywhere) {
     EXPECT_NE(each.text.find("invalid usage"), std::string::npos) << each.text;
 }
 
-TEST(Node, RejectsVectorsInHostMemory) {
+// The fake checks its pointers, as NCCL does with NCCL_CHECK_POINTERS=1.
+TEST(Node, ReportsArgumentsThatNcclRejects) {
   const auto outputs = on_a_node([](Member& member, std::size_t) -> Result<std::string> {
     std::vector<float> vector(1000);
-    const auto done = member.group->average(vector, member.handle);
+    const auto done = member.group->gather(vector, member.handle);
     member.leave();
     return done ? "no error" : done.error().message;
   });

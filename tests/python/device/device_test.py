@@ -786,7 +786,8 @@ def test_launches_do_not_depend_on_number_of_tensors(size, settings, chunks):
 
     wide, narrow = per_step(torch.float32, 148, "delayed"), per_step(torch.bfloat16, 148, "delayed")
     snapshot = 1  # the parameters are not one array, so a kernel takes it in place of a copy
-    assert wide <= 3 * chunks + 1 + snapshot and narrow <= 1.5 * wide
+    samples = 1  # of the gradients, for the estimates of their norm
+    assert wide <= 3 * chunks + 1 + snapshot + samples and narrow <= 1.5 * wide
     if chunks == 1:
         assert narrow == per_step(torch.bfloat16, 1, "delayed")
     else:

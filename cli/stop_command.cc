@@ -15,7 +15,6 @@ Command stop_command() {
           .help = "Make all peers of a job save and exit",
           .arguments = {{"DIR", directory.get(), "Output directory of the job on this machine", "", true}},
           .run = [directory] {
-            while (directory->size() > 1 && directory->ends_with('/')) directory->pop_back();
             const Result<> requested = request_job_stop(directories_of_jobs(*directory), SteadyClock());
             if (!requested) return reject("gossamer stop", requested.error());
             fmt::print("the job in {} is stopping; each peer saves and exits after its step\n", *directory);

@@ -154,8 +154,12 @@ Result<> request_job_stop(const std::vector<std::string>& directories, const Clo
   if (!std::filesystem::is_directory(directory, ignored))
     return fail(Errc::not_found, fmt::format("{} is not a directory; name the job's --out", directory));
   std::set<std::string> files;
-  for (const std::string& each : directories) files.insert(stop_file_in(each));
-  for (const std::string& file : files) GOSSAMER_TRY(write_file_atomically(file, std::string_view()));
+  Result<> written;
+  for (const std::string& each : directories) {  // that of a finished job may have been made read-only
+    written = write_file_atomically(stop_file_in(each), std::string_view());
+    if (written) files.insert(stop_file_in(each));
+  }
+  if (files.empty()) return written;
   const auto is_waiting = [&](const std::string& file) { return std::filesystem::exists(file, ignored); };
   const Time deadline = clock.now() + kStopRequestLifetime;
   while (clock.now() < deadline && std::ranges::all_of(files, is_waiting))

@@ -121,7 +121,8 @@ bool has_saved_state(const fs::path& directory) {
          std::ranges::any_of(fs::directory_iterator(directory, ignored), has_member_files);
 }
 
-std::vector<std::string> directories_of_jobs(const std::string& assigned) {
+std::vector<std::string> directories_of_jobs(std::string assigned) {
+  while (assigned.size() > 1 && assigned.ends_with('/')) assigned.pop_back();
   std::vector<std::string> paths;
   for (const NumberedDirectory& directory : list_job_directories(assigned)) paths.push_back(directory.path());
   return paths;

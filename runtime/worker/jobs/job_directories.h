@@ -22,7 +22,7 @@ namespace gossamer {
 bool has_saved_state(const std::filesystem::path& directory);
 
 // Returns OUT, and then those of OUT-2, OUT-3 and so on that belong to it.
-std::vector<std::string> directories_of_jobs(const std::string& assigned);
+std::vector<std::string> directories_of_jobs(std::string assigned);
 
 // Returns where to read a run that a script names by the `out` of one of its other jobs, or by the
 // checkpoints in that. Any other `path` stays as it is. `own_directory` is that of the job that reads.

@@ -148,6 +148,7 @@ class StepBoundaries:
             first_batches=self.first_batches,
             averages=self._averages,
             rates=self._rates,
+            clipping_bounds=self._hooks.clipping.bounds,
             earlier_settings=self._untrained,
         )
         state.on_undo = loads.mark

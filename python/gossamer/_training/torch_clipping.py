@@ -5,11 +5,14 @@ import math
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+import torch
 from torch import Tensor, nn
 
 from .._checks.privacy import is_private
 from .._comm.communicator import Communicator
+from .._comm.tensors import stored_values
 from .._runtime.errors import ConfigError
+from .clipping_bounds import ClippingBounds
 from .step import TrainingStep
 from .step_state import Phase
 from .total_norm import find_gradients, stand_ins
@@ -20,6 +23,7 @@ class TorchClipping:
 
     Attributes:
         is_enabled: Whether any call needs ``replacement()``.
+        bounds: Those of the recent calls, which a checkpoint must keep.
     """
 
     def __init__(self, comm: Communicator, step: TrainingStep) -> None:
@@ -28,6 +32,7 @@ class TorchClipping:
         self._norms = step.estimators.norms
         self._estimates = self._norms.is_enabled
         self.is_enabled = self._estimates or comm.flat.device.type == "cuda"
+        self.bounds = ClippingBounds()
         self._clipped_in = 0, 0  # ``step.taken`` and ``step.optimizer_calls`` at the last call
         self._discards_before: dict[int, int] = {}  # ``step.discards`` at its first call, by a parameter's id
 
@@ -92,6 +97,10 @@ class TorchClipping:
             return self.get_total_norm(gradients, norm_type, error_if_nonfinite, foreach)
         if max_norm < math.inf:
             self._reject_separate_gradients(parameters)
+        if max_norm < math.inf and norm_type == 2 and self._is_outdone(parameters, max_norm):
+            norm = self.clip_grad_norm_(parameters, math.inf, norm_type, error_if_nonfinite)
+            _clip_by_norm(parameters, max_norm, norm)
+            return norm
         if max_norm == math.inf and (processes := self._unreduced_in()):
             statistics = self._step.estimators.statistics
             indices = statistics.validate_clipping(parameters, norm_type)
@@ -101,6 +110,10 @@ class TorchClipping:
         if error_if_nonfinite and not norm.isfinite():
             raise RuntimeError("the norm of the gradients is non-finite, and error_if_nonfinite is set")
         return norm
+
+    def _is_outdone(self, parameters: list[Tensor], max_norm: float) -> bool:
+        trained = self._comm.flat.positions(parameter for parameter in parameters if parameter.requires_grad)
+        return self.bounds.add(self._comm.progress.steps, trained, max_norm)
 
     def _reject_separate_gradients(self, parameters: list[Tensor]) -> None:
         """A step that clips one gradient after another, as DP-SGD does, may rely on the bound for each."""
@@ -129,3 +142,11 @@ class TorchClipping:
         raise ConfigError(
             f"{action} needs the averaged gradient, which a peer does not have under gossip; {advice}"
         )
+
+
+def _clip_by_norm(parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
+    """Leaves the gradients' versions as they are, or those of a finished step would look like new ones."""
+    values = [stored_values(parameter.grad).data for parameter in parameters if parameter.grad is not None]
+    if values:
+        factor = (max_norm / (norm + 1e-6)).clamp(max=1)
+        torch._foreach_mul_(values, factor.to(values[0].device))

@@ -152,6 +152,76 @@ def test_lone_calls_change_nothing(options):
             assert_identical(weights, never[2])
 
 
+def by_loose_bound(_, parameters):
+    return clip_grad_norm_(parameters, 1e4)
+
+
+@pytest.mark.long_except("before-adamw", "after-sgd")
+@pytest.mark.parametrize("optimizer", [sgd, adamw])
+@pytest.mark.parametrize("place", ["before", "between", "after", "after the step"])
+def test_lone_call_with_a_loose_bound_changes_nothing(place, optimizer):
+    def run(lone_steps):
+        def alone(here, gossip):
+            if here == place and gossip.rank == 0 and gossip.step in lone_steps:
+                by_loose_bound(gossip, list(model.parameters()))
+
+        def clip_each_layer(gossip, parameters):
+            alone("before", gossip)
+            first = clip_grad_norm_(parameters[:2], 0.1)
+            alone("between", gossip)
+            second = clip_grad_norm_(parameters[2:], 0.2)
+            alone("after", gossip)
+            return first + second
+
+        def after_step(gossip):
+            if gossip.step:
+                alone("after the step", gossip)
+
+        model = classifier()
+        return fit(clip_each_layer, model=model, steps=25, optimizer=optimizer, before_step=after_step)
+
+    def results(lone_steps):
+        return gossamer.simulate(lambda: run(lone_steps), 3, seed=1).values
+
+    usual = results(())
+    for lone_steps in range(25), (12, 13, 20):
+        for (norms, _, weights), expected in zip(results(lone_steps), usual, strict=True):
+            assert numpy.array_equal(norms, expected[0])
+            assert_identical(weights, expected[2])
+
+
+def test_loose_bound_gives_the_norm_of_the_mean_also_after_a_resume(tmp_path):
+    def saves(gossip):
+        if gossip.step == 21:
+            gossip.save(tmp_path)
+
+    def resumes(gossip):
+        if gossip.step == 0:
+            gossip.resume(tmp_path)
+
+    measure = only_on_rank_0(by_loose_bound)
+    first, resumed = (simulate(measure, bound=0.1, before_step=action) for action in (saves, resumes))
+    assert_accurate(errors_of(first))
+    assert numpy.array_equal(resumed[0][0], first[0][0][21:])
+
+
+def test_loose_bound_still_clips():
+    def run():
+        model = classifier()
+        optimizer = sgd(model)
+        with gossamer.join(model, optimizer, out=None, exact_steps=WARM_UP):
+            for step in range(16):
+                optimizer.zero_grad()
+                scale, bound = (1e6, 50) if step == 15 else (1, 0.1)
+                (scale * classifier_loss(model, torch.Generator().manual_seed(step))).backward()
+                clip_grad_norm_(model.parameters(), bound)
+                clipped = torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).norm()
+                optimizer.step()
+        return clipped.item()
+
+    assert gossamer.simulate(run, 2, seed=1).values == pytest.approx([50, 50], rel=0.2)  # their batches agree
+
+
 @pytest.mark.parametrize("exact_steps", [1, 25])
 def test_first_call_right_after_the_warm_up(exact_steps):
     def measure(gossip, parameters):

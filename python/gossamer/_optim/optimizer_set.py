@@ -4,6 +4,7 @@ import math
 import weakref
 import zlib
 from collections.abc import Callable, Hashable
+from typing import Any
 
 import torch
 from torch.optim import Optimizer
@@ -13,6 +14,8 @@ from .._runtime.errors import ConfigError
 from .hyperparameters import hyperparameters
 from .optimizers import is_built_in, nested_optimizers, parameters_of, parts_of
 from .turns import OptimizerTurns
+
+GroupNumbers = dict[str, list[dict[str, Any]]]  # those in the parameter groups, by the optimizer's name
 
 
 class OptimizerSet:
@@ -184,6 +187,22 @@ class OptimizerSet:
     def by_name(self) -> dict[str, Optimizer]:
         """Returns the attached optimizers under names that are stable across restarts."""
         return self._name(self.attached)
+
+    def group_numbers(self) -> GroupNumbers:
+        """Returns the floats in the groups of the attached optimizers, such as their learning rates."""
+        return {
+            name: [
+                {key: value for key, value in group.items() if type(value) is float}
+                for group in optimizer.param_groups
+            ]
+            for name, optimizer in self.by_name().items()
+        }
+
+    def assign_numbers(self, numbers: GroupNumbers) -> None:
+        """Reverses ``group_numbers()``. Entries may be missing."""
+        for name, optimizer in self.by_name().items():
+            for group, own in zip(optimizer.param_groups, numbers.get(name, []), strict=False):
+                group.update(own)
 
     def updaters_by_name(self) -> dict[str, Optimizer]:
         """Returns the updaters under names that are the same on all peers."""

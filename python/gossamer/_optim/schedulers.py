@@ -7,7 +7,7 @@ The step of an asynchronous job also jumps on a slow peer, and repeats on a fast
 import copy
 import inspect
 import warnings
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -51,6 +51,18 @@ class _Rewind:
                     group[key].copy_(values[key])
                 else:
                     group[key] = values[key]
+
+
+def undo_later_calls(objects: Mapping[str, object]) -> Callable[[], None]:
+    """Returns a function that takes the schedulers among ``objects`` back to where they are now."""
+    rewinds = [_Rewind(scheduler) for scheduler in _schedulers_in(objects).values()]
+
+    def undo() -> None:
+        for rewind in rewinds:
+            if _calls_of(rewind.scheduler) != rewind.last_epoch:
+                rewind.apply()
+
+    return undo
 
 
 class SchedulerSync:

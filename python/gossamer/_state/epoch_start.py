@@ -8,7 +8,6 @@ from collections.abc import Callable
 from typing import Any
 
 from .._optim.optimizer_set import OptimizerSet
-from .snapshot import KeptState
 
 _Values = dict[tuple[str, int, str], float]  # by optimizer, parameter group and key
 
@@ -20,7 +19,7 @@ class EpochStart:
         optimizers: The attached ones.
         random_state: Returns that of the global and the registered generators.
         set_random_state: Restores it.
-        keep: Copies what that code must leave as the checkpoint has it.
+        keep: Copies what that code must leave as the checkpoint has it, and returns what restores that.
     """
 
     def __init__(
@@ -28,7 +27,7 @@ class EpochStart:
         optimizers: OptimizerSet,
         random_state: Callable[[], dict[str, Any]],
         set_random_state: Callable[[dict[str, Any]], None],
-        keep: Callable[[], KeptState],
+        keep: Callable[[], Callable[[], None]],
     ) -> None:
         self._optimizers, self._keep = optimizers, keep
         self._random_state, self._set_random_state = random_state, set_random_state
@@ -71,15 +70,14 @@ class EpochStart:
 
     def _begin_again(self, loaded: _Values) -> None:
         """A value that the script has assigned since it resumed, or that its code now sets anew, applies."""
-        kept, present = self._keep(), self._values()
+        restore_kept, present = self._keep(), self._values()
         changes = {key: pair for key, pair in self._record["changes"].items() if key in present}
         self._assign({key: old for key, (old, _) in changes.items() if present[key] == loaded.get(key)})
         self._set_random_state(self._record["random"])
 
         def restore() -> None:
+            restore_kept()
             values = self._values()
-            kept.restore_others()
-            self._assign(values)  # a scheduler may set the rates when it loads
             repeated = [key for key, pair in changes.items() if values.get(key) in pair and key in loaded]
             self._assign({key: loaded[key] for key in repeated})
 
@@ -88,10 +86,9 @@ class EpochStart:
     def _values(self) -> _Values:
         return {
             (name, index, key): value
-            for name, optimizer in self._optimizers.by_name().items()
-            for index, group in enumerate(optimizer.param_groups)
+            for name, groups in self._optimizers.group_numbers().items()
+            for index, group in enumerate(groups)
             for key, value in group.items()
-            if type(value) is float
         }
 
     def _assign(self, values: _Values) -> None:

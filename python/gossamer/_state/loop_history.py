@@ -8,11 +8,9 @@ loop ends, and put back before anything uses it.
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from .._optim.optimizer_set import OptimizerSet
+from .._optim.optimizer_set import GroupNumbers, OptimizerSet
 from .loop_ends import LoopEnds
 from .state import TrainingState
-
-_Groups = dict[str, list[dict[str, Any]]]  # the numbers in the parameter groups, by the optimizer's name
 
 
 class Loop(NamedTuple):
@@ -51,10 +49,10 @@ class LoopHistory:
         self._follows_same = False  # whether the loop before it had the same total
         # The groups at the start of the first loop, at the end of the previous one and at the start of the
         # latest one, at the end of that, and in the loaded state.
-        self._at_start: _Groups = {}
-        self._gap: tuple[_Groups, _Groups] = {}, {}
-        self._at_end: _Groups = {}
-        self._loaded: _Groups = {}
+        self._at_start: GroupNumbers = {}
+        self._gap: tuple[GroupNumbers, GroupNumbers] = {}, {}
+        self._at_end: GroupNumbers = {}
+        self._loaded: GroupNumbers = {}
         # The random state at the end of the previous loop, and of the latest one.
         self._random_before_gap: dict[str, Any] = {}
         self._random_at_end: dict[str, Any] = {}
@@ -69,7 +67,7 @@ class LoopHistory:
             "first_step": self.first_step,
             "random": self._random_before_gap,
             "follows_same": self._follows_same,
-            "groups": [self._at_start, *self._gap, self._groups()],
+            "groups": [self._at_start, *self._gap, self._optimizers.group_numbers()],
         }
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
@@ -86,7 +84,7 @@ class LoopHistory:
     def begin(self, loop: Loop) -> bool:
         """Call once the job has resumed. Returns False if it had left this loop for a later one."""
         self._ends.end_repeat()
-        self._at_start = self._at_start or self._groups()
+        self._at_start = self._at_start or self._optimizers.group_numbers()
         self._is_behind &= not self._state.has_stepped
         self._is_skipping = self._is_behind and loop != self._latest and loop in self._earlier
         if not self._is_behind:
@@ -94,7 +92,7 @@ class LoopHistory:
             return True
         edited = {} if self._is_skipping else self._edited_values()
         self._state.undo_changes(is_final=True)
-        self._assign(edited)
+        self._optimizers.assign_numbers(edited)
         if self._is_skipping:
             return self._earlier[loop]
         self.has_new_total = loop != self._latest
@@ -105,7 +103,7 @@ class LoopHistory:
         self._ends.begin_loop()
         if self._latest is not None and self._latest != loop:
             self._earlier[self._latest] = self._has_ended
-        self._gap, self._at_end = (self._at_end, self._groups()), {}
+        self._gap, self._at_end = (self._at_end, self._optimizers.group_numbers()), {}
         self._random_before_gap, self._random_at_end = self._random_at_end, {}
         self._follows_same = self._latest == loop
         self._latest, self._has_ended, self.first_step = loop, False, self._step()
@@ -126,24 +124,26 @@ class LoopHistory:
             self._note_end(loop)
 
     def _note_end(self, loop: Loop) -> None:
-        self._at_end, self._random_at_end = self._groups(), self._state.random_state()
+        self._at_end, self._random_at_end = self._optimizers.group_numbers(), self._state.random_state()
         self._ends.save(str(loop))
 
     def _keep_state(self, loop: Loop) -> None:
         self._is_behind, self._is_skipping = True, False
-        self._assign(self._replaced_by_setup())
+        self._optimizers.assign_numbers(self._replaced_by_setup())
         self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
         if self._saved_latest is None:  # without a record, any value that the script sets next applies
-            self._gap = self._groups(), self._groups()
-        self._assign(self._gap[0])  # a change such as `lr *= 0.1` then has the same result as before
+            self._gap = self._optimizers.group_numbers(), self._optimizers.group_numbers()
+        self._optimizers.assign_numbers(
+            self._gap[0]
+        )  # a change such as `lr *= 0.1` then has the same result as before
         if self._random_before_gap:  # and so has a random split of the data
             self._state.set_random_state(self._random_before_gap)
         self._ends.begin_repeat(str(loop))
 
-    def _replaced_by_setup(self) -> _Groups:
+    def _replaced_by_setup(self) -> GroupNumbers:
         """Returns the loaded values that the script may have replaced with those for its first loop."""
-        replaced: _Groups = {}
-        for name, groups in self._groups().items():
+        replaced: GroupNumbers = {}
+        for name, groups in self._optimizers.group_numbers().items():
             records = (record.get(name, []) for record in (self._loaded, self._at_start, *self._gap))
             replaced[name] = []
             for now, loaded, first, before, after in zip(groups, *records, strict=False):
@@ -158,12 +158,12 @@ class LoopHistory:
         completed = self._state.epochs.completed if loop.unit == "epochs" else self._step()
         return self._state.has_loaded_only and completed > loop.total and loop != self._saved_latest
 
-    def _edited_values(self) -> _Groups:
+    def _edited_values(self) -> GroupNumbers:
         """Returns the values that the code before the saved loop now sets differently than it did."""
         if not self._state.is_kept:
             return {}
-        edited: _Groups = {}
-        for name, groups in self._groups().items():
+        edited: GroupNumbers = {}
+        for name, groups in self._optimizers.group_numbers().items():
             before, after = (gap.get(name, []) for gap in self._gap)
             edited[name] = [
                 {key: value for key, value in now.items() if value not in (old.get(key), new.get(key, value))}
@@ -172,17 +172,3 @@ class LoopHistory:
             for new, values in zip(after, edited[name], strict=False):
                 new.update(values)
         return edited
-
-    def _groups(self) -> _Groups:
-        return {
-            name: [
-                {key: value for key, value in group.items() if type(value) is float}
-                for group in optimizer.param_groups
-            ]
-            for name, optimizer in self._optimizers.by_name().items()
-        }
-
-    def _assign(self, values: _Groups) -> None:
-        for name, optimizer in self._optimizers.by_name().items():
-            for group, own in zip(optimizer.param_groups, values.get(name, []), strict=False):
-                group.update(own)

@@ -20,7 +20,7 @@ from .._optim.changes import HyperparameterChanges, ScriptValues
 from .._optim.held_objects import state_of
 from .._optim.hyperparameters import hyperparameters
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.schedulers import SchedulerSync
+from .._optim.schedulers import SchedulerSync, undo_later_calls
 from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
 from .._runtime.generator_state import set_states, states_of
@@ -155,13 +155,21 @@ class TrainingState:
         if self._kept:
             self._kept.add({name: value for name, value in objects.items() if not is_loader(value)})
 
-    def _keep_light_objects(self) -> KeptState:
-        """Leaves out what trains or serves data, and the schedulers that keep count of their calls."""
+    def _keep_light_objects(self) -> Callable[[], None]:
+        """Returns a function that restores the generators, and the objects that neither train nor read."""
         kept = KeptState({}, self._gpu, self._registered.reload)
         for name, value in self._objects.items():
             if not (isinstance(value, nn.Module | Optimizer | LRScheduler) or is_loader(value)):
                 kept.add({name: value})
-        return kept
+        undo_calls = undo_later_calls(self._objects)
+
+        def restore() -> None:
+            numbers = self._optimizers.group_numbers()
+            kept.restore_others()
+            self._optimizers.assign_numbers(numbers)  # another kind of scheduler may set rates when it loads
+            undo_calls()
+
+        return restore
 
     def _add_new_members(self) -> dict[str, Stateful]:
         """Registers the objects that the script has put into registered containers, and returns them."""

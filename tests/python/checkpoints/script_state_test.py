@@ -588,3 +588,28 @@ def test_edited_rate_of_an_epoch_applies_to_its_remaining_batches():
     assert run(functools.partial(script, base=0.1), "job", 6) == [None, None]
     rates, _ = run(functools.partial(script, base=0.06), "job")[0]
     assert rates[-5:] == [0.03, *[0.02] * 4]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize(
+    ("make", "rate"),
+    [
+        (functools.partial(lr_scheduler.MultiStepLR, milestones=[3], gamma=0.5), 0.05),
+        (functools.partial(lr_scheduler.LambdaLR, lr_lambda=lambda epoch: 0.5**epoch), 0.0125),
+    ],
+    ids=["recursive", "closed form"],
+)
+def test_scheduler_may_step_before_the_batches(make, rate):
+    def script(job):
+        optimizer = job.sgd()
+        scheduler = make(optimizer)
+        job.join(optimizer, scheduler=scheduler)
+
+        def before_batches(_):
+            scheduler.step()
+            return float
+
+        train_epochs(job, before_batches)
+        return scheduler.last_epoch, optimizer.param_groups[0]["lr"]
+
+    assert check_resumes(script, 6, 10) == 2 * [(3, rate)]

@@ -25,7 +25,7 @@ def returning(body):
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
 def test_mixing_in_16_bits_keeps_the_mean(topology, dtype):
     values = (1 + torch.randn(7, 20_000, generator=torch.Generator().manual_seed(0)) / 8).to(dtype)
-    rule = returning(lambda peer, x: peer.mix(values[peer.rank]))
+    rule = returning(lambda peer, x: peer.mix(values[peer.rank[None]][0]))
     mixed = torch.stack(run(quadratic(7), rule, steps=1, topology=topology).values)
     assert mixed.dtype == dtype
     assert mixed.double().mean().item() == pytest.approx(values.double().mean().item(), rel=5e-5)

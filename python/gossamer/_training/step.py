@@ -18,6 +18,7 @@ from .._comm.gpu_memory import reserve_optimizer_state
 from .._comm.measures import are_finite
 from .._comm.tensors import is_capturing, stored_values
 from .._core import Reporter
+from .._optim.batch_statistics import Clipping
 from .._optim.estimator import Update
 from .._optim.estimators import Estimators
 from .._optim.groups import known_groups, updated_groups
@@ -285,9 +286,13 @@ class TrainingStep:
             indices, max_norm, norm_type, in_step=in_step, has_overflowed=has_overflowed
         )
         self.sync.history.remember()
+        self.note_clipping(clipping)
+        return clipping.norm
+
+    def note_clipping(self, clipping: Clipping) -> None:
+        """Tells the checks that this change of the gradients is not the script's own."""
         for check in self._checks:
             check.gradients_clipped(clipping)
-        return clipping.norm
 
     def _reduce_for_clipping(self, indices: list[int]) -> None:
         history = self.sync.history

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from .._checks.privacy import is_private
 from .._comm.communicator import Communicator
 from .._comm.tensors import stored_values
+from .._optim.batch_statistics import Clipping
 from .._runtime.errors import ConfigError
 from .clipping_bounds import ClippingBounds
 from .step import TrainingStep
@@ -99,7 +100,7 @@ class TorchClipping:
             self._reject_separate_gradients(parameters)
         if max_norm < math.inf and norm_type == 2 and self._is_outdone(parameters, max_norm):
             norm = self.clip_grad_norm_(parameters, math.inf, norm_type, error_if_nonfinite)
-            _clip_by_norm(parameters, max_norm, norm)
+            self._clip_by_norm(parameters, max_norm, norm)
             return norm
         if max_norm == math.inf and (processes := self._unreduced_in()):
             statistics = self._step.estimators.statistics
@@ -114,6 +115,14 @@ class TorchClipping:
     def _is_outdone(self, parameters: list[Tensor], max_norm: float) -> bool:
         trained = self._comm.flat.positions(parameter for parameter in parameters if parameter.requires_grad)
         return self.bounds.add(self._comm.progress.steps, trained, max_norm)
+
+    def _clip_by_norm(self, parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
+        """Leaves the gradients' versions as they are, or those of a finished step would look new."""
+        values = [stored_values(each.grad).data for each in parameters if each.grad is not None]
+        if values:
+            factor = (max_norm / (norm + 1e-6)).clamp(max=1).to(values[0].device)
+            torch._foreach_mul_(values, factor)
+            self._step.note_clipping(Clipping(norm, self._comm.flat.positions(parameters), factor))
 
     def _reject_separate_gradients(self, parameters: list[Tensor]) -> None:
         """A step that clips one gradient after another, as DP-SGD does, may rely on the bound for each."""
@@ -142,11 +151,3 @@ class TorchClipping:
         raise ConfigError(
             f"{action} needs the averaged gradient, which a peer does not have under gossip; {advice}"
         )
-
-
-def _clip_by_norm(parameters: list[Tensor], max_norm: float, norm: Tensor) -> None:
-    """Leaves the gradients' versions as they are, or those of a finished step would look like new ones."""
-    values = [stored_values(parameter.grad).data for parameter in parameters if parameter.grad is not None]
-    if values:
-        factor = (max_norm / (norm + 1e-6)).clamp(max=1)
-        torch._foreach_mul_(values, factor.to(values[0].device))

@@ -205,6 +205,17 @@ def test_loose_bound_gives_the_norm_of_the_mean_also_after_a_resume(tmp_path):
     assert numpy.array_equal(resumed[0][0], first[0][0][21:])
 
 
+def test_loose_bound_that_clips_in_every_step_is_not_taken_for_the_scripts_own_scaling():
+    def measure(_, parameters):
+        return clip_grad_norm_(parameters, 50)
+
+    def large_loss(model, generator):
+        return 1e4 * classifier_loss(model, generator)
+
+    norms, _, _ = simulate(measure, loss=large_loss, bound=0.1, steps=60, peers=2)[0]
+    assert norms.min() > 50
+
+
 def test_loose_bound_still_clips():
     def run():
         model = classifier()

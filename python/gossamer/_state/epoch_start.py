@@ -1,13 +1,15 @@
-"""Lets the script's code before the batches of an epoch run a second time, without another effect.
+"""Prepares for the script's code before the batches of an epoch to run a second time.
 
 A job that resumes within an epoch runs that code again. It must draw the same random numbers, such as for a
-permutation of the samples, and must not shuffle a registered list or lower the learning rate once more.
+permutation of the samples, and must not lower the learning rate once more. Its changes to other objects stay:
+they may belong with what cannot be undone, as a best score does with an exported model.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from .._optim.optimizer_set import OptimizerSet
+from .._optim.schedulers import undo_later_calls
 
 _Values = dict[tuple[str, int, str], float]  # by optimizer, parameter group and key
 
@@ -17,23 +19,25 @@ class EpochStart:
 
     Args:
         optimizers: The attached ones.
+        registered: A view of the objects of ``register_state()``.
         random_state: Returns that of the global and the registered generators.
         set_random_state: Restores it.
-        keep: Copies what that code must leave as the checkpoint has it, and returns what restores that.
     """
 
     def __init__(
         self,
         optimizers: OptimizerSet,
+        registered: Mapping[str, Any],
         random_state: Callable[[], dict[str, Any]],
         set_random_state: Callable[[dict[str, Any]], None],
-        keep: Callable[[], Callable[[], None]],
     ) -> None:
-        self._optimizers, self._keep = optimizers, keep
+        self._optimizers, self._registered = optimizers, registered
         self._random_state, self._set_random_state = random_state, set_random_state
         self._record: dict[str, Any] = {}
         self._loaded_values: _Values | None = None  # those of a checkpoint, until an epoch begins
-        self._end: Callable[[], None] | None = None  # while the code runs
+        # While the code runs for the first time, and while it runs again.
+        self._make_record: Callable[[], None] | None = None
+        self._restore: Callable[[], None] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         if not self._record:
@@ -41,47 +45,57 @@ class EpochStart:
         return {**self._record, "values": self._loaded_values or self._values()}
 
     def load_state_dict(self, state: dict[str, Any], *, own: bool) -> None:
-        self._record, self._end = state if own else {}, None
-        self._loaded_values = self._record.get("values")
+        """A new rank takes the changes too, or it would end up with other rates than the rest."""
+        self._record = {key: value for key, value in state.items() if own or key != "random"}
+        self._loaded_values = state.get("values")
+        self._make_record = self._restore = None
 
-    def begin(self, epoch: int, continues: bool) -> None:
-        """Call before the code. The epoch ``continues`` unless a resumed job may have to repeat it."""
+    def begin(self, epoch: int) -> None:
+        """Call before the code."""
         loaded, self._loaded_values = self._loaded_values, None
-        if continues and loaded is not None and self._record["epoch"] == epoch:
+        if loaded is not None and self._record["epoch"] == epoch:
             self._begin_again(loaded)
         else:
             self._begin_new(epoch)
 
     def end(self) -> None:
         """Call when the script asks for a batch, or leaves the epoch."""
-        end, self._end = self._end, None
-        if end:
-            end()
+        self.end_repetition()
+        make_record, self._make_record = self._make_record, None
+        if make_record:
+            make_record()
+
+    def end_repetition(self) -> None:
+        """Returns to the checkpoint's generators and rates. Call it before the state is saved, too."""
+        restore, self._restore = self._restore, None
+        if restore:
+            restore()
 
     def _begin_new(self, epoch: int) -> None:
         self._record, random, before = {}, self._random_state(), self._values()
 
-        def record() -> None:
+        def make_record() -> None:
             after = self._values()
             changes = {key: (old, after[key]) for key, old in before.items() if after.get(key, old) != old}
             self._record = {"epoch": epoch, "random": random, "changes": changes}
 
-        self._end = record
+        self._make_record = make_record
 
     def _begin_again(self, loaded: _Values) -> None:
         """A value that the script has assigned since it resumed, or that its code now sets anew, applies."""
-        restore_kept, present = self._keep(), self._values()
+        random, undo_calls, present = self._random_state(), undo_later_calls(self._registered), self._values()
         changes = {key: pair for key, pair in self._record["changes"].items() if key in present}
         self._assign({key: old for key, (old, _) in changes.items() if present[key] == loaded.get(key)})
-        self._set_random_state(self._record["random"])
+        self._set_random_state(self._record.get("random", random))
 
         def restore() -> None:
-            restore_kept()
+            self._set_random_state(random)
+            undo_calls()
             values = self._values()
             repeated = [key for key, pair in changes.items() if values.get(key) in pair and key in loaded]
             self._assign({key: loaded[key] for key in repeated})
 
-        self._end = restore
+        self._restore = restore
 
     def _values(self) -> _Values:
         return {

@@ -249,7 +249,7 @@ class Epochs:
             epoch = self._open = at.epoch
             batches = self._begin(loop, group, repeat)
             loop.set_planned_steps(self._planned_steps(total))
-            self._epoch_start.begin(epoch, continues=not (repeat or self._shares.accepts_changed_job))
+            self._epoch_start.begin(epoch)
             try:
                 yield epoch, batches
             finally:

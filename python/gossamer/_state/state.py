@@ -20,7 +20,7 @@ from .._optim.changes import HyperparameterChanges, ScriptValues
 from .._optim.held_objects import state_of
 from .._optim.hyperparameters import hyperparameters
 from .._optim.optimizer_set import OptimizerSet
-from .._optim.schedulers import SchedulerSync, undo_later_calls
+from .._optim.schedulers import SchedulerSync
 from .._runtime import rng
 from .._runtime.errors import ConfigError, printable
 from .._runtime.generator_state import set_states, states_of
@@ -108,8 +108,8 @@ class TrainingState:
         self._guarded: dict[Optimizer | None, list[int]] = {}
         self._elastic = comm.run.elastic
         self.shares = Shares(comm)
-        start = EpochStart(optimizers, self.random_state, self.set_random_state, self._keep_light_objects)
-        self.epochs = Epochs(self.shares, self._elastic, self._objects.values(), comm, start)
+        self._epoch_start = EpochStart(optimizers, self._objects, self.random_state, self.set_random_state)
+        self.epochs = Epochs(self.shares, self._elastic, self._objects.values(), comm, self._epoch_start)
         self._schedulers = SchedulerSync(self._elastic, comm.run.asynchronous)
         self._registered = RegisteredObjects(
             comm, checkpointer, self._objects, self.epochs, self._schedulers, self._forms
@@ -127,7 +127,10 @@ class TrainingState:
         self.on_undo: Callable[[], None] = lambda: None
         self.unregistered = UnregisteredObjects(comm, optimizers, self._objects.values())
         self.scalers = Scalers(optimizers, self._objects.values())
-        self.records: dict[str, StatePart] = {"unregistered": self.unregistered, "epoch_start": start}
+        self.records: dict[str, StatePart] = {
+            "unregistered": self.unregistered,
+            "epoch_start": self._epoch_start,
+        }
 
     def register(self, objects: Mapping[str, Any], owner: str | None = None) -> None:
         if owner not in (None, "job", "rank"):
@@ -154,22 +157,6 @@ class TrainingState:
     def _keep(self, objects: Mapping[str, Stateful]) -> None:
         if self._kept:
             self._kept.add({name: value for name, value in objects.items() if not is_loader(value)})
-
-    def _keep_light_objects(self) -> Callable[[], None]:
-        """Returns a function that restores the generators, and the objects that neither train nor read."""
-        kept = KeptState({}, self._gpu, self._registered.reload)
-        for name, value in self._objects.items():
-            if not (isinstance(value, nn.Module | Optimizer | LRScheduler) or is_loader(value)):
-                kept.add({name: value})
-        undo_calls = undo_later_calls(self._objects)
-
-        def restore() -> None:
-            numbers = self._optimizers.group_numbers()
-            kept.restore_others()
-            self._optimizers.assign_numbers(numbers)  # another kind of scheduler may set rates when it loads
-            undo_calls()
-
-        return restore
 
     def _add_new_members(self) -> dict[str, Stateful]:
         """Registers the objects that the script has put into registered containers, and returns them."""
@@ -364,6 +351,7 @@ class TrainingState:
 
     def collect(self, with_parameters: bool = True) -> dict[str, Any]:
         """Returns the state. Its tensors are not copies."""
+        self._epoch_start.end_repetition()
         if self._kept is None:
             return self._collect(with_parameters)
         with self._kept.in_effect():

@@ -549,28 +549,66 @@ def train_epochs(job, before_batches, per_step=lambda: None):
 
 @pytest.mark.long_except("stops0")
 @pytest.mark.parametrize("stops", [(2, 5, 6), (4, 8), (11,)])
-def test_code_before_the_batches_has_its_effect_once(stops):
+def test_code_before_the_batches_draws_the_same_numbers_and_lowers_the_rate_once(stops):
     def script(job):
-        generator, order, sums = random.Random(1), [0, 1, 2, 3], {"steps": 0, "of epochs": []}
-        job.join(generator=generator, order=order, sums=sums)
+        generator = random.Random(1)
+        job.join(generator=generator)
 
         def before_batches(epoch):
-            sums["of epochs"].append(sums["steps"])
-            sums["steps"] = 0
             if epoch > 0:
                 job.optimizer.param_groups[0]["lr"] *= 0.5
-            generator.shuffle(order)
-            permutation = torch.randperm(4)
-            return lambda index: permutation[order[index]]
+            return torch.randperm(4)[generator.sample(range(4), 4)].__getitem__
 
-        def per_step():
-            sums["steps"] += 1
-            generator.random()
+        train_epochs(job, before_batches, generator.random)
+        return job.optimizer.param_groups[0]["lr"]
 
-        train_epochs(job, before_batches, per_step)
-        return sums["of epochs"], job.optimizer.param_groups[0]["lr"]
+    assert check_resumes(script, *stops) == [0.025] * 2
 
-    assert check_resumes(script, *stops) == 2 * [([0, 4, 4], 0.025)]
+
+@pytest.mark.parametrize(("peers", "repeats"), [(3, False), (2, True)])
+def test_rate_is_lowered_once_on_a_new_rank_and_in_a_repeated_epoch(peers, repeats):
+    def script(job):
+        gossip, data = job.join(), range(24)
+        sampler = torch.utils.data.DistributedSampler(data, gossip.world_size, gossip.rank)
+        loader = torch.utils.data.DataLoader(data, 3, sampler=sampler)
+        for _, batches in gossip.epochs(loader, 2, repeat_epoch=repeats):
+            job.optimizer.param_groups[0]["lr"] *= 0.5
+            for _ in batches:
+                job.step()
+                if gossip.step == job.stop:
+                    gossip.request_stop()
+        return job.optimizer.param_groups[0]["lr"]
+
+    assert run(script, "job", 6) == [None, None]
+    assert [rate for rate, _ in run(script, "job", peers=peers)] == [0.025] * peers
+
+
+def test_checkpoint_before_the_remaining_batches_has_the_resumed_state():
+    def script(job, crashes=False):
+        job.join()
+
+        def before_batches(_):
+            job.gossip.save(job.directory)
+            if crashes:
+                raise SystemExit
+            return float
+
+        train_epochs(job, before_batches)
+
+    run(script, "stopped", 6)
+    assert run(functools.partial(script, crashes=True), "stopped") == [None, None]
+    assert run(script, "stopped") == run(script, "whole")
+
+
+def test_values_that_are_stored_before_the_remaining_batches_stay():
+    def script(job):
+        evaluated = []
+        job.join(evaluated=evaluated)
+        train_epochs(job, lambda _: evaluated.append(job.gossip.step) or float)
+        return evaluated
+
+    run(script, "job", 6)
+    assert [evaluated for evaluated, _ in run(script, "job")] == [[0, 4, 6, 8]] * 2
 
 
 def test_edited_rate_of_an_epoch_applies_to_its_remaining_batches():

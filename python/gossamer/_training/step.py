@@ -627,8 +627,9 @@ class TrainingStep:
             if self.state.passes and not self.state.turns.stepped and self._has_usable_gradients():
                 raise ConfigError(
                     "an iteration of the training loop left gradients without a step, and a checkpoint would "
-                    "lose them; accumulate within one iteration, as with epochs(batches_per_step=N), or call "
-                    "zero_grad() to skip the step; after a hand-written update, call gossip.end_step(lr)"
+                    "lose them; accumulate within one iteration, as with epochs(batches_per_step=N), and "
+                    "step after each list of batches, also a shorter last one, or call zero_grad() to skip "
+                    "the step; after a hand-written update, call gossip.end_step(lr)"
                 )
             self._skip()
         self._record_mixed_model()

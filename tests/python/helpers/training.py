@@ -55,6 +55,11 @@ def can_clip_sparse_gradients():
     return True
 
 
+needs_sparse_norm = pytest.mark.skipif(
+    not can_clip_sparse_gradients(), reason="this PyTorch version has no norm of sparse tensors"
+)
+
+
 def mlp(seed=1, norm=False, device=DEVICE):
     torch.manual_seed(seed)
     layers = nn.Linear(6, 8), *([nn.BatchNorm1d(8)] if norm else []), nn.ReLU(), nn.Linear(8, 3)

@@ -51,7 +51,7 @@ def create(path, dtype=torch.float32, **options):
     """Returns an optimizer for a parameter that is large enough to be quantized, and for a small one."""
     module, _, name = path.rpartition(".")
     parameters = [nn.Parameter(torch.ones(shape, dtype=dtype)) for shape in [(128, 32), (3,)]]
-    optimizer = getattr(importlib.import_module(module), name)(parameters, lr=0.01, **options)
+    optimizer = getattr(pytest.importorskip(module), name)(parameters, lr=0.01, **options)
     if hasattr(optimizer, "train"):
         optimizer.train()
     return optimizer

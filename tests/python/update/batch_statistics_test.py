@@ -13,11 +13,11 @@ from gossamer._core import UpdateRule
 from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
 from helpers.training import (
     assert_close,
-    can_clip_sparse_gradients,
     flat,
     join,
     loss_of,
     mlp,
+    needs_sparse_norm,
     raises,
     rank,
     sgd,
@@ -291,11 +291,6 @@ def test_process_that_follows_its_node_does_not_count(follower):
     (loss_of(reference, 0, shard=0) * 3 / 4).backward()
     norms = numpy.delete(on_nodes(run), follower)
     assert norms == pytest.approx(nn.utils.clip_grad_norm_(reference.parameters(), 1).item(), rel=0.02)
-
-
-needs_sparse_norm = pytest.mark.skipif(
-    not can_clip_sparse_gradients(), reason="this PyTorch version has no norm of sparse tensors"
-)
 
 
 @needs_sparse_norm

@@ -7,7 +7,7 @@ import numpy
 import pytest
 import torch
 from helpers.nodes import needs_fsdp, on_nodes, replicate, shard, unwrapped
-from helpers.training import adamw, assert_identical, flat, sgd
+from helpers.training import adamw, assert_identical, flat, needs_sparse_norm, sgd
 from torch import nn
 from torch.nn.utils import clip_grad_norm_, get_total_norm
 
@@ -321,7 +321,7 @@ def test_own_norm_where_ddp_has_that():
     simulate(measure, steps=8, peers=2)
 
 
-@pytest.mark.parametrize("sparse", [False, True])
+@pytest.mark.parametrize("sparse", [False, pytest.param(True, marks=needs_sparse_norm)])
 def test_table_whose_norm_comes_from_a_few_rows(sparse):
     """The peers share the gradients of the frequent rows, and not those of the others."""
 

@@ -133,9 +133,8 @@ class LoopHistory:
         self._state.keep_for_later_loop(has_begun=self._step() > self.first_step)
         if self._saved_latest is None:  # without a record, any value that the script sets next applies
             self._gap = self._optimizers.group_numbers(), self._optimizers.group_numbers()
-        self._optimizers.assign_numbers(
-            self._gap[0]
-        )  # a change such as `lr *= 0.1` then has the same result as before
+        # A change such as `lr *= 0.1` then has the same result as before.
+        self._optimizers.assign_numbers(self._gap[0])
         if self._random_before_gap:  # and so has a random split of the data
             self._state.set_random_state(self._random_before_gap)
         self._ends.begin_repeat(str(loop))

@@ -139,9 +139,10 @@ def test_job_starts_from_the_earlier_job_of_its_own_run(source):
 
 
 def test_stop_command_reaches_a_later_job():
-    stops = "subprocess.Popen(['gossamer', 'stop', 'run/'])"
+    stops = "atexit.register(subprocess.Popen(['gossamer', 'stop', 'run/']).wait)"
     waits = "        time.sleep(0.01 * bool(stops))\n        trained += 1"
     script = SCRIPT.replace("session.request_stop()", stops).replace("        trained += 1", waits)
-    Path("train.py").write_text("import subprocess, time" + script.replace("(6)", "(3000 if stops else 6)"))
+    script = script.replace("(6)", "(3000 if stops else 6)")
+    Path("train.py").write_text("import atexit, subprocess, time" + script)
     stop("a:1", "b:2")
-    assert not list(Path().glob("run*/.stop*"))
+    assert not list(Path().glob("run*/.gossamer-stop"))

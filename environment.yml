@@ -30,6 +30,7 @@ dependencies:
   - libhwloc
   - libhwy=1.4
   - libprotobuf=7.35
+  - libutf8proc
   - libxml2-devel  # without it, pkg-config does not find hwloc
   - nlohmann_json
   - openssl

@@ -76,6 +76,7 @@ foreach library : [
     ['openssl_dep', 'openssl', '3.0', 'libssl-dev'],
     ['protobuf_dep', 'protobuf', '3.21', 'libprotobuf-dev'],
     ['spdlog_dep', 'spdlog', '1.10', 'libspdlog-dev'],
+    ['utf8proc_dep', 'libutf8proc', '2.2', 'libutf8proc-dev'],
     ['xxhash_dep', 'libxxhash', '0.8', 'libxxhash-dev'],
     ['yaml_dep', 'yaml-cpp', '0.7', 'libyaml-cpp-dev'],
     ['zlib_dep', 'zlib', '1.2', 'zlib1g-dev'],

@@ -43,6 +43,7 @@ std::vector<std::string> child_environment(const Environment& parent, std::optio
 Result<LogLevel> log_level(const Environment& environment) {
   const std::string_view value = value_of(environment, "GOSSAMER_LOG");
   if (value.empty()) return LogLevel::info;
+  if (value == "warning") return LogLevel::warn;  // as the log prints it
   const std::vector<std::string> names = {"debug", "info", "warn", "error", "off"};
   const auto it = std::find(names.begin(), names.end(), value);
   if (it == names.end())

@@ -1,6 +1,6 @@
 # These visit every character of a dataset, so they are fully optimized.
-base_text_lib = static_library('gossamer_base_text', 'table.cc', 'text_file.cc',
-  include_directories: root_inc, dependencies: [boost_dep, fmt_dep], override_options: unity)
+base_text_lib = static_library('gossamer_base_text', 'canonical_name.cc', 'table.cc', 'text_file.cc',
+  include_directories: root_inc, dependencies: [boost_dep, fmt_dep, utf8proc_dep], override_options: unity)
 base_lib = static_library('gossamer_base',
   'check.cc', 'clock.cc', 'file.cc', 'layout.cc', 'log.cc', 'memory.cc', 'payload.cc', 'nearest.cc',
   'reserved_port.cc', 'result.cc', 'yaml.cc', 'yaml_node.cc', 'yaml_writer.cc', 'cuda_driver.cc',

@@ -29,10 +29,12 @@ from benchmarks import gpu_host_time
 # The arguments of join(), or None for DDP.
 METHODS: dict[str, dict[str, Any] | None] = {
     "DDP": None,
-    "Default": {"exact_steps": 0},
+    "Blocking": {"exact_steps": 0, "overlap": "none"},
+    "Delayed": {"exact_steps": 0, "overlap": "delayed"},
     "Exact start": {"exact_steps": 1_000_000},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
+HOPS = "Blocking", "Delayed"  # the two kinds of the default
 SETTINGS: dict[str, Any] = {
     "report": {"interval_steps": 1000},
     "transport": {"backend": "tcp"},
@@ -116,7 +118,7 @@ def count_steps(job: Job, node: Any, out: str, communicates: bool) -> collection
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         optimizer.step()
         if step + 1 in (job.warm_up_steps, total):
-            with between_rounds(gossip if job.method == "Default" else None):
+            with between_rounds(gossip if job.method in HOPS else None):
                 marks.append(totals())
     if gossip:
         gossip.finish()
@@ -151,7 +153,7 @@ def run_rank(job: Job, out: str) -> dict[str, float]:
 def jobs_of(method: str) -> list[Job]:
     # Two sizes of a node tell the work on a slice from that on the whole model.
     jobs = [Job(method, 1 if method == "DDP" else 2, gpus) for gpus in (2, 4)]
-    if method == "Default":
+    if method in HOPS:
         jobs += [job._replace(sharded=True) for job in jobs]
         # More nodes add hops.
         jobs += [Job(method, nodes, 1, parameters=2**15, warm_up_steps=5, steps=2) for nodes in (2, 4, 8, 16)]

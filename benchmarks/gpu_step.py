@@ -2,8 +2,8 @@
 
 Run it on the fake GPUs: ``tests/cuda/pytorch/run python benchmarks/gpu_step.py``. The model is tiny, and the
 work of both sides is emulated without using the CPU. A step that never waits for its own kernels takes as
-long as the slower side, and one that does takes their sum. Exits with status 1 if the default exceeds the
-limit.
+long as the slower side, and one that does takes their sum. Exits with status 1 if the default's delayed hops
+exceed the limit.
 """
 
 import argparse
@@ -25,7 +25,7 @@ WARM_UP_STEPS = 4
 # The arguments of join(), or None for DDP.
 METHODS: dict[str, dict[str, Any] | None] = {
     "DDP": None,
-    "Default": {"exact_steps": 0},
+    "Delayed": {"exact_steps": 0, "overlap": "delayed"},
     "Exact start": {"exact_steps": 1_000_000},
 }
 
@@ -78,7 +78,7 @@ def main() -> int:
             f"| {method} | {1000 * seconds[method]:.0f} | {seconds[method] / seconds['DDP']:.2f} |",
             flush=True,
         )
-    return int(seconds["Default"] > LIMIT * seconds["DDP"])
+    return int(seconds["Delayed"] > LIMIT * seconds["DDP"])
 
 
 if __name__ == "__main__":

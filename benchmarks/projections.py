@@ -1,10 +1,10 @@
-"""Projects the step time of 1B and 8B parameter models on large clusters, and prints Markdown tables.
+"""Projects the time to a given loss of 1B and 8B parameter models on large clusters, as Markdown tables.
 
 A step consists of the computation, the optimizer, what a method adds within a node, and waiting. Gossip waits
 as it does in the simulator, and all-reduce is an analytical lower bound. The constants describe the hardware.
 All that depends on Gossamer's code comes from gpu_counts.json, which --measure refreshes on the fake GPUs.
-Run that on an idle machine. Exits with status 1 if the default exceeds a limit.
-docs/concepts/benchmark.md explains the assumptions.
+Run that on an idle machine. The additional steps come from published.json. Exits with status 1 if the default
+exceeds a limit. docs/concepts/benchmark.md explains the assumptions.
 """
 
 import argparse
@@ -23,6 +23,8 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NamedTuple
+
+from .additional_steps import longest_run, step_ratio
 
 
 class Model(NamedTuple):
@@ -104,21 +106,22 @@ MODELS = {
 INFINIBAND, ONE_ADAPTER = "InfiniBand, 8 x 400 Gbit/s", "InfiniBand, 1 x 100 Gbit/s"
 ETHERNETS = {"Ethernet, 100 Gbit/s": Network(100, 30), "Ethernet, 10 Gbit/s": Network(10, 50)}
 NETWORKS = {INFINIBAND: Network(3200, 5, rdma=True), ONE_ADAPTER: Network(100, 5, rdma=True)} | ETHERNETS
-# Of the default's step, relative to that of DDP or HSDP.
+# Of the default's time to a loss, relative to that of HSDP.
 LIMITS = {
-    Scenario(SHARDED_1B, INFINIBAND, EVEN, 8): 1.04,
-    Scenario(SHARDED_8B, INFINIBAND, EVEN, 8): 1.10,
-    Scenario(REPLICAS, INFINIBAND, EVEN, 8): 1.08,
-    Scenario(SHARDED_1B, INFINIBAND, VARYING, 32): 0.93,
+    Scenario(SHARDED_1B, ONE_ADAPTER, EVEN, 32): 0.9,
+    Scenario(SHARDED_8B, ONE_ADAPTER, EVEN, 32): 0.45,
+    Scenario(SHARDED_1B, INFINIBAND, EVEN, 32): 1.15,
 }
+HOPS = BLOCKING, DELAYED = "Blocking", "Delayed"  # the default's plan chooses one of these
 METHODS: dict[str, dict[str, Any]] = {
-    "Default": {"algorithm": "auto", "exact_steps": 0, "topology": {"family": "matchings"}},
+    BLOCKING: {"overlap": "none", "exact_steps": 0, "topology": {"family": "matchings", "reaches_all": True}},
+    DELAYED: {"overlap": "delayed", "exact_steps": 0, "topology": {"family": "matchings"}},
     "DiLoCo over gossip": {"algorithm": "diloco", "topology": {"family": "one-peer-exponential"}},
 }
-# The simulated columns of --slow-node. All are charged the default's work within a node.
+# The simulated columns of --slow-node. All are charged the work of delayed hops within a node.
 UNEQUAL_METHODS: dict[str, dict[str, Any]] = {
-    "Default": METHODS["Default"],
-    "Default with `balance`": METHODS["Default"]
+    DELAYED: METHODS[DELAYED],
+    "Delayed with `balance`": METHODS[DELAYED]
     | {"balance": "auto", "trainer": {"batch_size": 16, "gradient_accumulation_steps": 4}},
     "Tuned AD-PSGD": {"algorithm": "ad-psgd", "preset": "tuned", "exact_steps": 0},
 }
@@ -129,12 +132,13 @@ ALL_REDUCE: dict[str, Any] = {"algorithm": "all-reduce", "topology": {"family": 
 ROOT = Path(__file__).resolve().parents[1]
 COUNTS_FILE = ROOT / "benchmarks/gpu_counts.json"
 COUNTS = json.loads(COUNTS_FILE.read_text())
+RESULTS_FILE = ROOT / "benchmarks/published.json"
 ELEMENTS = {"fp32": 4, "bf16": 2}  # the bytes of a gradient in the all-reduce of DDP or HSDP
 SOURCES = "runtime", "hop", "torch"  # of the work that counts_per_gpu() returns
 TASK = ROOT / "examples/survey/task.yaml"  # its payloads are scaled up
 SIMULATOR_NOTES = "gossamer: results in", "gossamer: simulating on"
 STEPS = 12  # one DiLoCo round
-# With even times on a non-blocking network, only the number of hops counts, and more nodes add none.
+# With even times on a non-blocking network, only the number of hops counts. More nodes add no delayed ones.
 EVEN_NODES_MAX = 16
 UNEQUAL_WARM_UP_STEPS, UNEQUAL_STEPS, UNEQUAL_NODE_STEPS = 20, 40, 3200  # the last two are minimums
 
@@ -154,6 +158,15 @@ def job_name(method: str, model: Model) -> str:
     return f"{method} with FSDP2" if model.sharded else method
 
 
+def count_of_further_hops(method: str, name: str, hops: int) -> float:
+    """Returns what the hops after the first add. Each repeats the earlier ones, so their cost grows."""
+    totals = [COUNTS[f"{method}, {nodes} x 1"][name] for nodes in (2, 4, 8, 16)]
+    growth = max(0, (totals[3] - totals[2] - (totals[1] - totals[0])) / 2)
+    while len(totals) < hops:
+        totals.append(2 * totals[-1] - totals[-2] + growth)
+    return float(totals[hops - 1] - totals[0])
+
+
 def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
     """Scales the counts of a step to a node of GPUS processes.
 
@@ -167,12 +180,13 @@ def counts_per_gpu(method: str, model: Model, nodes: int) -> dict[str, float]:
     # A pass covers either the whole model or one slice.
     for name in "runtime bytes", "runtime instructions", "torch bytes":
         counts[name] -= (two[name] - four[name]) * (1 - 4 / GPUS)
-    if method == "Default":
-        hops = min(4, math.ceil(math.log2(nodes)))
-        one_hop, all_hops = COUNTS["Default, 2 x 1"], COUNTS[f"Default, {2**hops} x 1"]
+    if method in HOPS:
+        hops = math.ceil(math.log2(nodes))
+        if method == DELAYED:
+            hops = min(hops, 4)
         for kind in "bytes", "instructions":
-            counts[f"hop {kind}"] = (all_hops[f"runtime {kind}"] - one_hop[f"runtime {kind}"]) / GPUS
-        counts["runtime launches"] += all_hops["runtime launches"] - one_hop["runtime launches"]
+            counts[f"hop {kind}"] = count_of_further_hops(method, f"runtime {kind}", hops) / GPUS
+        counts["runtime launches"] += count_of_further_hops(method, "runtime launches", hops)
     # This is an upper bound, because only some launches are repeated for each chunk.
     counts["runtime launches"] *= planned_exchange(method, model, nodes).chunks
     return counts
@@ -340,6 +354,8 @@ def gossip_factor(speeds: Speeds, nodes: int, method: str) -> float:
     """
     if speeds == SPEEDS[EVEN]:
         return 1.0
+    if method == BLOCKING:  # its hops reach every node, so it waits for the slowest
+        return all_reduce_factor(speeds, nodes)
     cluster, settings = unequal_cluster(speeds, nodes), UNEQUAL_METHODS[method]
     settings = settings | {"trainer": CLIPPING_TRAINER | settings.get("trainer", {})}
     lengths = UNEQUAL_WARM_UP_STEPS, UNEQUAL_WARM_UP_STEPS + max(UNEQUAL_STEPS, UNEQUAL_NODE_STEPS // nodes)
@@ -356,10 +372,37 @@ def gossip_factor(speeds: Speeds, nodes: int, method: str) -> float:
 def gossip_step_time(scenario: Scenario, method: str) -> float:
     """Returns the mean seconds per step. A slow node is also slow at the method's work."""
     model, speeds = MODELS[scenario.model], SPEEDS[scenario.speeds]
-    charged = method if method in METHODS else "Default"
-    even = even_step_time(model, NETWORKS[scenario.network], min(scenario.nodes, EVEN_NODES_MAX), charged)
+    charged = method if method in METHODS else DELAYED
+    nodes = scenario.nodes if method == BLOCKING else min(scenario.nodes, EVEN_NODES_MAX)
+    even = even_step_time(model, NETWORKS[scenario.network], nodes, charged)
     waiting = gossip_factor(speeds, scenario.nodes, method)
     return model.compute_s * waiting + speeds.slowdown * (even - model.compute_s)
+
+
+@functools.cache
+def planned_hops(scenario: Scenario) -> str:
+    """Returns which of HOPS the default chooses in a simulation of the cluster."""
+    from .simulated_plan import simulate_plan
+
+    model, speeds = MODELS[scenario.model], SPEEDS[scenario.speeds]
+    cluster = even_cluster(model, NETWORKS[scenario.network], min(scenario.nodes, EVEN_NODES_MAX), DELAYED)
+    if speeds.sigma:
+        node = unequal_cluster(speeds, scenario.nodes)["compute"]
+        median = float(node["lognormal"].removesuffix(" s")) * model.compute_s + model.update_s
+        cluster["compute"] = node | {"lognormal": f"{median} s"}
+    return BLOCKING if simulate_plan(scenario.nodes, cluster).blocks else DELAYED
+
+
+def time_to_loss(scenario: Scenario, scaling: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns a row with the time to a loss of both kinds of hops, as shares of the faster all-reduce's."""
+    row = project(scenario, list(HOPS))
+    fastest = min(row[f"All-reduce, {name}"] for name in ELEMENTS)
+    for hops in HOPS:
+        steps = step_ratio(longest_run(scaling, hops.lower(), scenario.nodes))
+        row |= {f"{hops}, steps": steps, f"{hops}, share": row[hops] * steps / fastest}
+    chosen = planned_hops(scenario)
+    del row["Ratio"]
+    return row | {"Plan": chosen, "Ratio": row[f"{chosen}, share"]}
 
 
 def measure_chunk_seconds() -> float:
@@ -444,18 +487,19 @@ def added_milliseconds(method: str, model: str, nodes: int) -> dict[str, Any]:
 def infiniband_tables(node_counts: list[int]) -> dict[str, list[dict[str, Any]]]:
     situations = (INFINIBAND, EVEN), (INFINIBAND, VARYING), (ONE_ADAPTER, EVEN)
     with ThreadPoolExecutor(os.cpu_count()) as pool:  # the longest simulations, whose results are cached
-        list(pool.map(lambda nodes: gossip_factor(SPEEDS[VARYING], nodes, "Default"), node_counts))
-    steps = [
-        project(Scenario(model, *situation, nodes), ["Default"])
+        list(pool.map(lambda nodes: gossip_factor(SPEEDS[VARYING], nodes, DELAYED), node_counts))
+    scaling = json.loads(RESULTS_FILE.read_text())["scaling"]
+    times = [
+        time_to_loss(Scenario(model, *situation, nodes), scaling)
         for model, situation, nodes in itertools.product(MODELS, situations, node_counts)
     ]
-    methods = [("DDP", REPLICAS)] + [("Default", model) for model in MODELS]
+    methods = [("DDP", REPLICAS)] + list(itertools.product(HOPS, MODELS))
     return {
-        "Seconds per step": steps,
+        "Seconds per step, and times to a loss": times,
         "Added milliseconds per step": [
             added_milliseconds(method, model, node_counts[0]) for method, model in methods
         ],
-        "Limits": [project(scenario, ["Default"]) | {"Limit": limit} for scenario, limit in LIMITS.items()],
+        "Limits": [time_to_loss(scenario, scaling) | {"Limit": limit} for scenario, limit in LIMITS.items()],
     }
 
 
@@ -466,7 +510,7 @@ def ethernet_tables(node_counts: list[int]) -> dict[str, list[dict[str, Any]]]:
 
     return {
         "Seconds per step of replicas": rows([REPLICAS], [*METHODS, "Exact start"]),
-        "Seconds per step with FSDP2": rows([SHARDED_1B, SHARDED_8B], ["Default"]),
+        "Seconds per step with FSDP2": rows([SHARDED_1B, SHARDED_8B], list(HOPS)),
     }
 
 
@@ -484,7 +528,7 @@ def markdown_table(rows: list[dict[str, Any]]) -> str:
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
+    parser = argparse.ArgumentParser("python -m benchmarks.projections", description=__doc__)
     parser.add_argument("--nodes", type=int, nargs="+", default=[8, 32, 128])
     parser.add_argument("--measure", action="store_true", help="first measure what the tables depend on")
     parser.add_argument("--json", type=Path, help="also write the tables and the measurements to this file")
@@ -492,7 +536,7 @@ def main() -> int:
     instead.add_argument("--ethernet", action="store_true", help="project Ethernet instead of InfiniBand")
     instead.add_argument("--slow-node", action="store_true", help="project a node that stays slow")
     args = parser.parse_args()
-    make_tables, methods = infiniband_tables, ["DDP", "Default"]
+    make_tables, methods = infiniband_tables, ["DDP", *HOPS]
     if args.ethernet:
         make_tables, methods = ethernet_tables, ["DDP", *METHODS, "Exact start"]
     elif args.slow_node:

@@ -5,7 +5,6 @@ OUTPUT under the name of the commit, so the same command continues after an inte
 """
 
 import argparse
-import dataclasses
 import json
 import os
 import re
@@ -19,11 +18,13 @@ from typing import Any
 import torch
 from tests.network.namespaces import missing
 
+from .overlap import measure_overlap
 from .published_tables import RESULTS_FILE, ROOT, SIMULATIONS, update_pages
+from .scaling import compare_with_ddp, measure_scaling
 from .training import report
 from .training.cache import Cache
 from .training.methods import METHODS
-from .training.quality import CASES, SEEDS, Case, QualityBenchmark
+from .training.quality import CASES, SEEDS, Case
 from .training.stopwatch import SCENARIOS, Scenario, Stopwatch, with_seed
 
 # Gossamer's method comes first.
@@ -34,6 +35,7 @@ TIMED_METHODS = {
 }
 QUALITY_CASES = "tiny-gpt", "skewed-adamw"
 SHORTER_SCHEDULES = 0.85, 0.7, 0.5, 0.35  # of DDP, to find the one that ends at the default's loss
+PARTS = "step", "simulation", "quality", "scaling", "overlap", "times", "projections"
 SIMULATION_CASES = *SIMULATIONS, "mlp-128", "cores", "memory", "own-rule", "overhead"
 
 
@@ -72,30 +74,21 @@ def measure_times(cache: Cache, scenarios: dict[str, Scenario]) -> list[dict[str
 
 
 def measure_quality(cache: Cache, cases: dict[str, Case]) -> list[dict[str, Any]]:
-    """Returns the final losses of each case, and DDP's mean losses with fewer and fewer steps."""
-    benchmark, rows = QualityBenchmark(cache), []
-    for name, case in cases.items():
-        ddp, default = (benchmark.quality(method, case) for method in ("ddp", "default"))
-        schedules = [(case.steps, ddp.loss)]
-        for fraction in SHORTER_SCHEDULES:
-            if schedules[-1][1] < default.loss:
-                shorter = dataclasses.replace(case, steps=round(fraction * case.steps))
-                schedules.append((shorter.steps, benchmark.quality("ddp", shorter).loss))
-        losses = {"ddp": [run.loss for run in ddp.runs], "default": [run.loss for run in default.runs]}
-        rows.append({"case": name, "peers": case.peers, "steps": case.steps, "schedules": schedules} | losses)
-    return rows
+    return [
+        {"case": name} | compare_with_ddp(cache, "default", case, SEEDS, SHORTER_SCHEDULES)
+        for name, case in cases.items()
+    ]
 
 
-def run_benchmark(output: Path, script: str, *arguments: str) -> Any:
+def run_benchmark(path: Path, *arguments: str) -> Any:
     """Returns what a benchmark writes with --json. It also does that if it misses a limit."""
-    path = (output / script).with_suffix(".json")
     if not path.exists():
-        subprocess.run([sys.executable, f"benchmarks/{script}", *arguments, "--json", path], cwd=ROOT)
+        subprocess.run([sys.executable, *arguments, "--json", path], cwd=ROOT)
     return json.loads(path.read_text())
 
 
 def measure_projections(output: Path) -> Any:
-    tables = run_benchmark(output, "projections.py", "--measure")
+    tables = run_benchmark(output / "projections.json", "-m", "benchmarks.projections", "--measure")
     del tables["Measurements"]  # they are in gpu_counts.json
     return tables
 
@@ -103,6 +96,9 @@ def measure_projections(output: Path) -> Any:
 def main() -> int:
     parser = argparse.ArgumentParser("python -m benchmarks.published", description=__doc__)
     parser.add_argument("output", type=Path)
+    parser.add_argument(
+        "--parts", nargs="+", choices=PARTS, default=PARTS, help="the others keep their figures"
+    )
     arguments = parser.parse_args()
     if reason := missing():
         parser.error(reason)
@@ -115,15 +111,23 @@ def main() -> int:
     output = arguments.output.resolve() / machine["commit"]
     output.mkdir(parents=True, exist_ok=True)
     parts: dict[str, Callable[[], Any]] = {
-        "step": lambda: run_benchmark(output, "small_step.py"),
-        "simulation": lambda: run_benchmark(output, "simulate.py", "--cases", *SIMULATION_CASES),
+        "step": lambda: run_benchmark(output / "small_step.json", "benchmarks/small_step.py"),
+        "simulation": lambda: run_benchmark(
+            output / "simulate.json", "benchmarks/simulate.py", "--cases", *SIMULATION_CASES
+        ),
         "quality": lambda: measure_quality(Cache(output), {name: CASES[name] for name in QUALITY_CASES}),
+        "scaling": lambda: measure_scaling(Cache(output)),
+        "overlap": lambda: measure_overlap(Cache(output)),
         "times": lambda: measure_times(Cache(output), SCENARIOS),
-        "projections": lambda: measure_projections(output),  # last, because it changes a committed file
+        "projections": lambda: measure_projections(output),  # last, because it reads the scaling
     }
-    results = {"machine": machine} | {name: measure() for name, measure in parts.items()}
-    RESULTS_FILE.write_text(json.dumps(results, indent=1) + "\n")
-    shutil.copy(output / "time-to-loss.svg", ROOT / "docs/pictures")
+    results = json.loads(RESULTS_FILE.read_text())
+    for name in arguments.parts:
+        results[name] = parts[name]()
+        results["machines"][name] = machine
+        RESULTS_FILE.write_text(json.dumps(results, indent=1) + "\n")
+    if "times" in arguments.parts:
+        shutil.copy(output / "time-to-loss.svg", ROOT / "docs/pictures")
     update_pages()
     return 0
 

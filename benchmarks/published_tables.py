@@ -12,6 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from .additional_steps import additional_steps, gap, longest_run
 from .projections import markdown_table
 
 Results = dict[str, Any]
@@ -49,26 +50,12 @@ def situation(row: Row) -> str:
     return SITUATIONS[row["scenario"]].format(row["situation"])
 
 
-def steps_of_ddp(row: Row) -> float | None:
-    """Interpolates the length of the schedule with which DDP ends at the default's loss, if any does."""
-    target = statistics.mean(row["default"])
-    if target <= row["schedules"][0][1]:
-        return float(row["steps"])
-    for (longer, lower), (shorter, higher) in itertools.pairwise(row["schedules"]):
-        if lower < target <= higher:
-            return float(longer + (shorter - longer) * (target - lower) / (higher - lower))
-    return None
-
-
-def additional_steps(row: Row) -> str:
-    steps = steps_of_ddp(row)
-    percent = 100 * (row["steps"] / (steps or row["schedules"][-1][0]) - 1)
-    return f"{percent:.0f} %" if steps else f"over {percent:.0f} %"
-
-
 def machine(results: Results) -> str:
-    text = "The figures describe commit `{commit}`, with PyTorch {torch} on {cores} cores of an {processor}."
-    return text.format_map(results["machine"])
+    sections: dict[str, list[str]] = {}
+    for part, about in results["machines"].items():
+        text = "commit `{commit}`, with PyTorch {torch} on {cores} cores of an {processor}".format_map(about)
+        sections.setdefault(text, []).append(f"`{part}`")
+    return "\n".join(f"- {', '.join(parts)}: {text}" for text, parts in sections.items())
 
 
 def times(results: Results) -> str:
@@ -89,30 +76,64 @@ def times(results: Results) -> str:
     return markdown_table(rows)
 
 
+def format_gap(row: Row) -> str:
+    gaps = [ours - ddp for ours, ddp in zip(row["default"], row["ddp"], strict=True)]
+    spread = f" ({min(gaps):+.3f} to {max(gaps):+.3f})" if len(gaps) > 1 else ""
+    return f"{statistics.mean(gaps):+.3f}{spread}"
+
+
 def quality(results: Results) -> str:
-    rows = []
-    for row in results["quality"]:
-        gaps = [ours - ddp for ours, ddp in zip(row["default"], row["ddp"], strict=True)]
-        spread = f"{statistics.mean(gaps):+.3f} ({min(gaps):+.3f} to {max(gaps):+.3f})"
-        rows.append(
-            {
-                "Case": f"`{row['case']}`",
-                "Peers": row["peers"],
-                "Steps": row["steps"],
-                "DDP's loss": statistics.mean(row["ddp"]),
-                "Default minus DDP (range of seeds)": spread,
-                "Additional steps": additional_steps(row),
-            }
-        )
+    rows = [
+        {
+            "Case": f"`{row['case']}`",
+            "Peers": row["peers"],
+            "Steps": row["steps"],
+            "DDP's loss": statistics.mean(row["ddp"]),
+            "Default minus DDP (range of seeds)": format_gap(row),
+            "Additional steps": additional_steps(row),
+        }
+        for row in results["quality"]
+    ]
+    return markdown_table(rows)
+
+
+def scaling(results: Results) -> str:
+    """Has a row for each case, kind of hops and length, and a column for each number of peers."""
+    columns = {f"{peers} peers": "" for peers in sorted({row["peers"] for row in results["scaling"]})}
+    rows: dict[tuple[Any, ...], Row] = {}
+    for cell in results["scaling"]:
+        labels = {"Case": f"`{cell['case']}`", "Hops": cell["hops"], "Steps": f"{cell['steps']:,}"}
+        first = labels | {"Seeds": len(cell["ddp"]), "DDP's loss": statistics.mean(cell["ddp"])} | columns
+        row = rows.setdefault((*labels.values(), first["Seeds"]), first)
+        row[f"{cell['peers']} peers"] = f"{gap(cell):+.3f}, {additional_steps(cell)}"
+    return markdown_table(list(rows.values()))
+
+
+def overlap(results: Results) -> str:
+    rows = [
+        {
+            "Blocking hops take": f"{row['exchange']:.2g}",
+            "DDP in bf16": f"{row['ddp']:.2f}",
+            "Blocking": f"{row['blocking']:.2f}",
+            "Delayed": f"{row['delayed']:.2f}",
+            "The default": f"{row['default']:.2f}, {'blocking' if row['blocks'] else 'delayed'}",
+        }
+        for row in results["overlap"]
+    ]
     return markdown_table(rows)
 
 
 def more_steps(results: Results) -> str:
-    """Repeats the last column of the table of quality, for readers who look only at the projections."""
-    return "\n".join(
-        f"- {additional_steps(row)} more steps than DDP for `{row['case']}` on {row['peers']} peers"
-        for row in results["quality"]
-    )
+    """Says which of the runs on many peers the projections use."""
+    rows = []
+    for hops in "blocking", "delayed":
+        runs = {nodes: longest_run(results["scaling"], hops, nodes) for nodes in (8, 32, 128)}
+        cells = {
+            f"{nodes} nodes": f"{additional_steps(run)}, from {run['steps']:,} steps"
+            for nodes, run in runs.items()
+        }
+        rows.append({"Additional steps": f"With {hops} hops"} | cells)
+    return markdown_table(rows)
 
 
 def step(results: Results) -> str:
@@ -157,10 +178,10 @@ def simulation(results: Results) -> str:
 def projections(results: Results) -> str:
     """Has a row for each model and situation, and a column for each number of nodes."""
     rows: dict[tuple[str, ...], Row] = {}
-    for cell in results["projections"]["Seconds per step"]:
+    for cell in results["projections"]["Seconds per step, and times to a loss"]:
         labels = {name: cell[name] for name in ("Model", "Network", "Step times")}
         row = rows.setdefault(tuple(labels.values()), labels)
-        row[f"{cell['Nodes']} nodes"] = f"{cell['Ratio']:.2f} of {cell['All-reduce, bf16']:.3f} s"
+        row[f"{cell['Nodes']} nodes"] = f"{cell['Ratio']:.2f}, {cell['Plan'].lower()}"
     return markdown_table(list(rows.values()))
 
 
@@ -180,7 +201,18 @@ def headlines(results: Results) -> str:
 
 TABLES: dict[str, Callable[[Results], str]] = {
     table.__name__: table
-    for table in (machine, times, quality, more_steps, step, simulation, projections, headlines)
+    for table in (
+        machine,
+        times,
+        quality,
+        scaling,
+        overlap,
+        more_steps,
+        step,
+        simulation,
+        projections,
+        headlines,
+    )
 }
 
 

@@ -11,6 +11,8 @@ process. It covers the whole call, including the start of the peers, the report 
 The two sides of a comparison take turns for some seconds, so that a change in the machine's load affects
 both. The result is the median of their ratios, followed by the range.
 
+The cases `tuned-*` compare the steps of a tuned preset, with AdamW and clipping, with those of the published
+algorithm, with AdamW on the same graph and hops.
 The case `cores` compares a task's wall time on two cores and on one.
 The case `memory` trains 10,000 peers in lockstep, and compares the engine's memory per peer for two sizes.
 The case `start` compares the cost per peer of two steps on 1,024 and on 128 peers.
@@ -50,6 +52,11 @@ TRAIN = torch.randn(32768, 196), torch.randint(10, (32768,))
 TEST = torch.randn(256, 196), torch.randint(10, (256,))
 SETTINGS = {"algorithm": "d-psgd", "topology": "ring"}
 SLOW_LINKS = {"nic_bandwidth": "10 Mbit/s", "latency": "20 ms"}
+SLOW_WITH_STRAGGLER = {
+    "nic_bandwidth": "50 Mbit/s",
+    "latency": "7 ms",
+    "stragglers": [{"peer": 1, "factor": 3}],
+}
 CHOCO_SGD = {
     "algorithm": "choco-sgd",
     "compression": {"codec": "top-k", "ratio": stacked.TOP_K_RATIO},
@@ -63,6 +70,7 @@ MAX_GROWTH = 2  # of the cost per peer, in the case `start`
 MAX_LOCKSTEP_GIGABYTES = 2
 MAX_MEMORY_GROWTH = 1.25  # per peer
 
+MAX_TUNED = 3  # relative to the published algorithm
 MAX_OWN_RULE = 6  # relative to the plain loop
 
 # The case `overhead`.
@@ -74,6 +82,13 @@ MAX_GIGABYTES = 1.5
 def mlp() -> nn.Module:
     """Has 6,634 parameters."""
     return nn.Sequential(nn.Linear(196, 32), nn.ReLU(), nn.Linear(32, 10))
+
+
+def normalized_mlp() -> nn.Module:
+    """Has 10,978 parameters."""
+    return nn.Sequential(
+        *(nn.Linear(196, 48), nn.LayerNorm(48), nn.GELU()), *(nn.Linear(48, 24), nn.Tanh(), nn.Linear(24, 10))
+    )
 
 
 def cnn() -> nn.Module:
@@ -101,6 +116,28 @@ class MlpMixer(nn.Module):
         return self.head(rows + self.within_rows(rows))
 
 
+class Attention(nn.Module):
+    """One head of self-attention on the 14 rows of an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.project = nn.Linear(14, 3 * 24)
+        self.head = nn.Sequential(nn.RMSNorm(24), nn.Flatten(), nn.Linear(14 * 24, 10))
+
+    def forward(self, images: Tensor) -> Any:
+        queries, keys, values = self.project(images.unflatten(1, (14, 14))).chunk(3, -1)
+        return self.head((queries @ keys.mT / math.sqrt(24)).softmax(-1) @ values)
+
+
+def racks(peers: int, size: int = 16) -> dict[str, Any]:
+    """Returns a network whose racks have as much bandwidth to the others as four of their peers."""
+    switches = [
+        {"peers": f"{first}-{first + size - 1}", "uplink": "4 Gbit/s", "latency": "1 ms"}
+        for first in range(0, peers, size)
+    ]
+    return {"nic_bandwidth": "1 Gbit/s", "racks": switches}
+
+
 def d_psgd(peer: gossamer.Peer, x: Tensor) -> None:
     for _ in peer.steps():
         x = peer.mix(x - peer.lr * peer.gradient(x))
@@ -121,7 +158,7 @@ class Case:
     """The task may need at most `limit` times the CPU time of the method `baseline`.
 
     `settings` replace those of D-PSGD on a ring, and `mixer` gives the stacked script the same exchange.
-    `correct` does to its gradients what the algorithm does.
+    `correct` does to its gradients what the algorithm and the `optimizer` do.
     """
 
     build: Callable[[], nn.Module]
@@ -132,6 +169,7 @@ class Case:
     settings: dict[str, Any] = dataclasses.field(default_factory=dict)
     mixer: stacked.Mixer = stacked.ring
     correct: stacked.Mixer | None = None
+    optimizer: dict[str, Any] = dataclasses.field(default_factory=dict)
 
 
 CASES = {
@@ -155,16 +193,65 @@ CASES = {
     "mixer-torus": Case(
         MlpMixer, 100, 40, "stacked", settings={"topology": "torus"}, mixer=stacked.square_torus
     ),
+    "straggler-torus": Case(
+        normalized_mlp,
+        400,
+        40,
+        "stacked",
+        1.2,
+        {"topology": "torus", "network": SLOW_WITH_STRAGGLER},
+        stacked.square_torus,
+        stacked.Momentum(),
+        {"momentum": stacked.MOMENTUM},
+    ),
+    # The simulator has not been optimized for this model, graph or network.
+    "attention-racks": Case(
+        Attention,
+        192,
+        40,
+        "stacked",
+        settings={
+            "topology": "static-exponential",
+            "network": racks(192, 12) | {"compute": {"lognormal": "10 ms", "sigma": 0.2}},
+        },
+        mixer=stacked.static_exponential,
+    ),
     "mlp-128": Case(mlp, 128, 40, "function", 1 / 4),
     "mlp-128-slow": Case(mlp, 128, 40, "function", 1 / 3, {"network": SLOW_LINKS}),
     "mlp-1024": Case(mlp, 1024, 10, "function", 1 / 4),
     "mlp-1024-slow": Case(mlp, 1024, 10, "function", 1 / 3, {"network": SLOW_LINKS}),
 }
 
+# The settings that the tuned preset and the published algorithm share.
+PRESETS: dict[str, dict[str, Any]] = {
+    "default": {"algorithm": "one-bit-gossip", "topology": "matchings", "mixing": {"hops": 4}},
+    "d-psgd": {"algorithm": "d-psgd", "topology": "one-peer-exponential", "mixing": {"hops": 3}},
+    "choco-sgd": {"algorithm": "choco-sgd", "topology": "torus"},
+}
+CLUSTERS: dict[str, tuple[int, dict[str, Any]]] = {
+    "256": (256, {}),
+    "1024": (1024, {}),
+    "racks": (256, racks(256)),
+}
+TUNED_CASES = {
+    f"tuned-{preset}-{cluster}": Case(
+        mlp,
+        peers,
+        20,
+        "published",
+        MAX_TUNED,
+        settings | {"network": network},
+        optimizer={"name": "adamw", "learning_rate": 0.003},
+    )
+    for preset, settings in PRESETS.items()
+    for cluster, (peers, network) in CLUSTERS.items()
+}
+
 
 def run_task(case: Case) -> None:
     task = gossamer.Task(case.build(), cross_entropy, TRAIN, TEST)
-    trainer = {"steps": case.steps, "batch_size": BATCH_SIZE, "optimizer": {"learning_rate": LEARNING_RATE}}
+    optimizer = {"learning_rate": LEARNING_RATE} | case.optimizer
+    trainer = {"steps": case.steps, "batch_size": BATCH_SIZE, "optimizer": optimizer}
     report = {"evaluate_every_epochs": 0}
     gossamer.simulate(
         task, case.peers, trainer=trainer, report=report, progress=False, **SETTINGS | case.settings
@@ -280,7 +367,7 @@ class Row:
 
     def __str__(self) -> str:
         text = (
-            f"{self.name:21} {self.peers:5} peers {self.steps:3} steps  {self.label} = "
+            f"{self.name:22} {self.peers:5} peers {self.steps:3} steps  {self.label} = "
             f"{self.ours:.3g} / {self.alternative:.3g} {self.unit}: {self.ratio:.2f}"
         )
         if len(self.ratios) > 1:
@@ -349,6 +436,26 @@ def compare_methods(name: str, duration: float) -> Iterator[Row]:
     peaks = [each.gigabytes for each in ours], [each.gigabytes for each in others]
     limit = 1 if case.baseline == "function" else math.inf
     yield compare_turns(f"{name}-memory", label, case, peaks, limit, "GB")
+
+
+def seconds_of_steps(case: Case) -> float:
+    """Returns the CPU time of the case's steps without the start and the end of the run."""
+    short, long = (dataclasses.replace(case, steps=2 + steps) for steps in (0, case.steps))
+    return (
+        measure(functools.partial(run_task, long)).seconds
+        - measure(functools.partial(run_task, short)).seconds
+    )
+
+
+def compare_presets(name: str, duration: float) -> Iterator[Row]:
+    published = TUNED_CASES[name]
+    tuned = dataclasses.replace(
+        published,
+        settings=published.settings | {"preset": "tuned", "exact_steps": 0},
+        optimizer=published.optimizer | {"clip": 1.0},
+    )
+    turns = in_turns(lambda: seconds_of_steps(tuned), lambda: seconds_of_steps(published), duration)
+    yield compare_turns(name, "tuned / published", published, turns, published.limit, "CPU-s")
 
 
 def wall_seconds(cores: list[int], case: Case) -> float:
@@ -435,6 +542,8 @@ def compare_overhead(peers: int = 64, steps: int = 50) -> Iterator[Row]:
 def compare(name: str, duration: float) -> Iterator[Row]:
     if name in CASES:
         return compare_methods(name, duration)
+    if name in TUNED_CASES:
+        return compare_presets(name, duration)
     if name == "cores":
         return compare_cores(duration)
     if name == "own-rule":
@@ -443,7 +552,8 @@ def compare(name: str, duration: float) -> Iterator[Row]:
 
 
 def main() -> int:
-    names = [*CASES, "cores", "memory", "start", "own-rule", "overhead"]  # the last one runs in this process
+    # The last one runs in this process.
+    names = [*CASES, *TUNED_CASES, "cores", "memory", "start", "own-rule", "overhead"]
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

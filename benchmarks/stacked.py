@@ -16,6 +16,7 @@ Data = tuple[Tensor, Tensor]
 
 BATCH_SIZE = 16
 LEARNING_RATE = 0.1
+MOMENTUM = 0.9
 TOP_K_RATIO = 0.1
 CONSENSUS_STEP = 0.1
 
@@ -48,6 +49,26 @@ def square_torus(weights: Weights) -> Weights:
         neighbours = grid.roll(1, 0) + grid.roll(-1, 0) + grid.roll(1, 1) + grid.roll(-1, 1)
         mixed[name] = ((grid + neighbours) / 5).flatten(0, 1)
     return mixed
+
+
+def static_exponential(weights: Weights) -> Weights:
+    mixed = {}
+    for name, values in weights.items():
+        distances = [2**power for power in range((len(values) - 1).bit_length())]
+        mixed[name] = sum((values.roll(each, 0) for each in distances), values) / (len(distances) + 1)
+    return mixed
+
+
+class Momentum:
+    """Replaces each gradient with its velocity."""
+
+    def __init__(self) -> None:
+        self._velocities: Weights = {}
+
+    def __call__(self, gradients: Weights) -> Weights:
+        if not self._velocities:
+            self._velocities = {name: torch.zeros(each.shape) for name, each in gradients.items()}
+        return {name: self._velocities[name].mul_(MOMENTUM).add_(each) for name, each in gradients.items()}
 
 
 class ChocoOnRing:

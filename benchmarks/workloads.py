@@ -117,15 +117,21 @@ class Workload:
     loss: Callable[..., Tensor]  # of the model and a batch of each data tensor; a mean, or one per token
     training: tuple[Tensor, ...]
     validation: tuple[Tensor, ...]
-    batch_size: int  # per peer
+    batch_size: int = 1  # per peer
+    total_batch: int | None = None  # replaces `batch_size`; the peers divide it as evenly as they can
+    reads_once: bool = False  # otherwise the samples are drawn with replacement
     make_optimizers: Callable[[nn.Module], list[torch.optim.Optimizer]] = lambda m: [make_optimizer(m, 0)]
     warmup: int = 50
+    schedule: Callable[[int, int], float] | None = None  # replaces `warmup` and lr_factor()
     max_norm: float = 0  # of the gradient; 0 disables clipping
     rate: Callable[..., Tensor] | None = None  # like `loss`: the predicted probabilities of a rare event
     trainer: bool = False  # the Hugging Face Trainer runs the loop, with its default optimizer and clipping
     accuracy: Callable[..., Tensor] | None = None  # like `loss`: whether each prediction is right
     batch_norm: bool = False
     sharded: bool = False  # each peer draws from its own consecutive part of the training data
+
+    def lr_factor(self, step: int, steps: int) -> float:
+        return self.schedule(step, steps) if self.schedule else lr_factor(step, steps, self.warmup)
 
     @torch.no_grad()
     def validate(self, measure: Callable[..., Tensor], model: nn.Module) -> float:
@@ -226,7 +232,7 @@ def _fashion_mnist(split: str) -> tuple[Tensor, ...]:
     return load(Path("/usr/share/datasets/fashion-mnist"), split).tensors
 
 
-def _fashion(make_model: Callable[[], nn.Module], **fields: Any) -> Workload:
+def fashion_workload(make_model: Callable[[], nn.Module], **fields: Any) -> Workload:
     """Classifies Fashion-MNIST at 14 x 14 pixels, from scratch. The training data is sorted by class."""
 
     def prepare(split: str) -> tuple[Tensor, Tensor]:
@@ -248,7 +254,7 @@ def _fashion(make_model: Callable[[], nn.Module], **fields: Any) -> Workload:
 
 def skewed_adamw() -> Workload:
     """A perceptron whose peers each have their own classes."""
-    return _fashion(
+    return fashion_workload(
         lambda: nn.Sequential(nn.Flatten(), nn.Linear(196, 128), nn.ReLU(), nn.Linear(128, 10)), sharded=True
     )
 
@@ -262,7 +268,7 @@ def skewed_sgd() -> Workload:
 def cnn() -> Workload:
     """A convolutional network with BatchNorm and Nesterov momentum."""
     layer = runpy.run_path(str(EXAMPLES / "fashion.py"))["layer"]
-    return _fashion(
+    return fashion_workload(
         lambda: nn.Sequential(layer(1, 16), layer(16, 32), layer(32, 32), nn.Flatten(), nn.Linear(128, 10)),
         make_optimizers=lambda model: [
             torch.optim.SGD(model.parameters(), momentum=0.9, nesterov=True, weight_decay=5e-4)

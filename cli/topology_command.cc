@@ -20,6 +20,7 @@
 #include "gossip/algorithms.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/defaults.h"
 #include "runtime/config/exchange_profile.h"
 #include "runtime/config/peer_variables.h"
 #include "runtime/config/presets.h"
@@ -262,9 +263,18 @@ Result<> print_topology_check(const CheckFlags& flags) {
 
   GOSSAMER_TRY_ASSIGN(const RunConfig settings, flags.run.load(spec.peers));
   GOSSAMER_TRY_ASSIGN(const ChangedConfig selected, reload_with_graph(settings, spec));
-  const Result<RunCost> selected_cost = cost_of(selected.run, *topology, report, model);
+  // A plan that blocks may extend the graph.
+  const auto cost_with_hops = [&](bool blocks) -> Result<RunCost> {
+    RunConfig run = selected.run;
+    static_cast<ExchangeOptions&>(run) = with_chosen_hops(run, blocks);
+    if (run.topology == selected.run.topology) return cost_of(run, *topology, report, model);
+    GOSSAMER_TRY_ASSIGN(const auto extended, make_topology(run.topology));
+    return cost_of(run, *extended, report, model);
+  };
+  const Result<RunCost> selected_cost = cost_with_hops(!selected.run.open.overlap);
   const bool has_settings = !flags.run.config.empty() || !flags.run.sets.empty();
   text += cost_line(has_settings ? "your settings" : "auto", selected_cost);
+  if (selected.run.open.overlap) text += cost_line("  if its hops block", cost_with_hops(/*blocks=*/true));
   const std::string choice = describe_default(selected.run).value_or("using " + selected.run.algorithm);
   for (const std::string& line : split_lines(choice)) text += fmt::format("{:<28}{}\n", "", line);
   text += "\n";

@@ -9,7 +9,7 @@
 #include <utility>
 
 #include "base/check.h"
-#include "kernels/vector.h"
+#include "gossip/chunk_result.h"
 
 namespace gossamer {
 namespace {
@@ -50,10 +50,17 @@ BucketEngine::BucketEngine(const EngineSetup& setup, std::uint32_t bucket, std::
     slots += AsyncRounds::kMaxSetAside;
   }
   for (std::size_t slot = slots; slot > 0; --slot) free_slots_.push_back(slot - 1);
-  if (setup.follows_schedule && bucket == 0) edge_opener_.emplace(views_, traits_.hops, channels);
-  if (setup.follows_schedule && setup.trainer_waits && setup.max_open_rounds == 1)
-    pacer_.emplace(clock, RoundPacer::Links{std::bind_front(&Channels::is_sending_to, &channels),
-                                            std::bind_front(&Channels::round_trip, &channels)});
+  follow_schedule();
+}
+
+void BucketEngine::follow_schedule() {
+  edge_opener_.reset();
+  pacer_.reset();
+  if (!setup_.follows_schedule) return;
+  if (bucket_ == 0) edge_opener_.emplace(views_, traits_.hops, channels_);
+  if (setup_.trainer_waits && setup_.max_open_rounds == 1)
+    pacer_.emplace(clock_, RoundPacer::Links{std::bind_front(&Channels::is_sending_to, &channels_),
+                                             std::bind_front(&Channels::round_trip, &channels_)});
 }
 
 // --- Membership ---
@@ -92,11 +99,13 @@ void BucketEngine::start_mixer_without_edges() {
 }
 
 // Views that have been installed are still queued, so the new mixer learns of them in the first round.
-void BucketEngine::replace_mixer(const FragmentSchedule& fragments, Mixer& mixer) {
+void BucketEngine::replace_mixer(const EngineSetup& setup, Mixer& mixer) {
   GOSSAMER_CHECK(!published_, "replace_mixer() must precede the first publish() or offer()");
-  setup_.fragments = fragments;
+  setup_ = setup;
   mixer_ = &mixer;
-  views_.topology_changed();
+  traits_.hops = mixer.traits().hops;
+  views_.schedule_changed(traits_.hops);
+  follow_schedule();
   snapshots_.set_chunks(mixer.chunks());
   norms_.resize(snapshots_.chunk_count());
   if (entered_) start_mixer_without_edges();
@@ -266,9 +275,9 @@ void BucketEngine::begin_exchange(OpenRound& round, std::uint32_t chunk) {
     exchange.state = State::done;
     return;
   }
+  if (setup_.lends_snapshots) snapshots_.lend(exchange, vectors_published());
   Scratch placeholder = snapshots_.temporary(chunk);
   const std::span<const float> values = snapshots_.initial_values(exchange, placeholder);
-  if (setup_.lends_snapshots) exchange.info.lent_snapshot = snapshots_.stored_snapshot(exchange);
 
   Plan plan = mixer_->begin(stream_, exchange.info, values);
   backup_workers_.rotate_receivers(plan, round.info.round);
@@ -564,8 +573,10 @@ Result<> BucketEngine::advance_exchange(OpenRound& round, ChunkExchange& exchang
 void BucketEngine::stage(ChunkExchange& exchange) {
   if (async_) return;  // the permanent snapshot is fp32
   const std::span<ChunkExchange> exchanges = open_.at(exchange.info.round).exchanges;
-  for (ChunkExchange& staged : snapshots_.stage(exchanges.subspan(exchange.info.chunk)))
+  for (ChunkExchange& staged : snapshots_.stage(exchanges.subspan(exchange.info.chunk))) {
+    if (setup_.lends_snapshots) snapshots_.lend(staged, vectors_published());
     mixer_->begin(stream_, staged.info, snapshots_.staged_values(staged));
+  }
 }
 
 // Encodes the payload into its buffer and fills in its header.
@@ -697,42 +708,10 @@ Result<> BucketEngine::mix(ChunkExchange& exchange, std::span<const Arrival> arr
 // Applies the mixer's result to the trainer's vector, or stores it for apply().
 void BucketEngine::collect_result(ChunkExchange& exchange) {
   if (snapshots_.mixes_permanent_snapshot()) return;  // mix() has left the result there
-  if (setup_.lends_snapshots) return collect_lent_snapshot(exchange);
-  const std::uint32_t chunk = exchange.info.chunk;
+  const ChunkResult result{*mixer_, stream_, snapshots_, norms_};
+  if (setup_.lends_snapshots && !exchange.in_place) return result.collect_lent_snapshot(exchange);
   stage(exchange);
-  Scratch add = snapshots_.temporary(chunk);
-  const std::optional<Affine> affine = mixer_->result(stream_, exchange.info, add.span());
-  snapshots_.release(exchange);
-  if (!affine) return;
-
-  // If the mixer has not measured the correction, a kernel does. The same pass can add it to the vector.
-  const bool needs_measuring = !affine->squared_norm && !affine->norm_accumulated;
-  const bool added_while_measuring = needs_measuring && exchange.in_place && affine->a == 1;
-  if (needs_measuring) {
-    std::span<float> target;
-    if (added_while_measuring) target = snapshots_.in_place_values(exchange);
-    add_correction(stream_, {add.span()}, target, target, norms_.accumulator(chunk));
-  }
-  if (affine->squared_norm) {
-    norms_.set(chunk, *affine->squared_norm);
-  } else if (async_ || setup_.max_open_rounds > 1) {
-    norms_.add_overlapping(chunk);
-  } else {
-    norms_.mark_accumulated(chunk);
-  }
-
-  if (!exchange.in_place) return snapshots_.store_correction(exchange, affine->a, std::move(add));
-  if (!added_while_measuring)
-    affine_apply(stream_, affine->a, add.span(), snapshots_.in_place_values(exchange));
-  snapshots_.write_back(exchange, /*same_on_all_peers=*/affine->a == 0, vectors_published());
-}
-
-void BucketEngine::collect_lent_snapshot(ChunkExchange& exchange) {
-  const auto affine = mixer_->result(stream_, exchange.info, snapshots_.flat_snapshot(exchange));
-  GOSSAMER_CHECK(affine && affine->norm_accumulated,
-                 "a mixer that borrows the snapshot must measure its result");
-  snapshots_.store_snapshot_as_correction(exchange, affine->a);
-  norms_.mark_accumulated(exchange.info.chunk);
+  result.collect(exchange, /*rounds_overlap=*/async_ || setup_.max_open_rounds > 1, vectors_published());
 }
 
 // --- Work on a device ---

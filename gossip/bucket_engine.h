@@ -103,10 +103,10 @@ class BucketEngine {
   // New rounds use the view from view.first_round on, or at once if the algorithm is asynchronous.
   void install(const View& view);
 
-  // Changes the *fragments*, the parts of the bucket that rounds exchange in turn. `mixer` replaces the
-  // current mixer, and its chunks must not cross the boundaries of the fragments. The topology may have
-  // changed. REQUIRES: no publish() or offer() so far.
-  void replace_mixer(const FragmentSchedule& fragments, Mixer& mixer);
+  // Replaces the mixer; see Engine::replace_mixers(). Its chunks must not cross the boundaries of the
+  // *fragments*, the parts of the bucket that rounds exchange in turn.
+  // REQUIRES: no publish() or offer() so far.
+  void replace_mixer(const EngineSetup& setup, Mixer& mixer);
 
   // Whether earlier rounds have made enough progress for another publish(). Does not check whether apply()
   // has to be called first.
@@ -255,6 +255,8 @@ class BucketEngine {
     Stream::Mark mark;
   };
 
+  void follow_schedule();
+
   // Membership.
   void start_mixer_without_edges();
   void next_view();
@@ -280,7 +282,6 @@ class BucketEngine {
   Result<bool> receive(OpenRound& round, ChunkExchange& exchange);
   Result<> mix(ChunkExchange& exchange, std::span<const Arrival> arrivals);
   void collect_result(ChunkExchange& exchange);
-  void collect_lent_snapshot(ChunkExchange& exchange);
 
   // Exchanges that an asynchronous neighbour has started. Here, a "request" is the payload that starts one,
   // not a Request. It is *early* if it arrives before this peer has a snapshot.
@@ -303,7 +304,7 @@ class BucketEngine {
   const std::uint32_t bucket_;
   const Clock& clock_;
   Mixer* mixer_;
-  const MixerTraits traits_;
+  MixerTraits traits_;
   Channels& channels_;
   Stream& stream_;
 

@@ -53,12 +53,12 @@ void Engine::set_buckets(std::span<const EngineBucket> buckets, Round next_round
   resume(next_round);
 }
 
-void Engine::replace_mixers(const FragmentSchedule& fragments, std::span<const EngineBucket> buckets) {
+void Engine::replace_mixers(const EngineSetup& setup, std::span<const EngineBucket> buckets) {
   GOSSAMER_CHECK(buckets.size() == engines_.size(), "replace_mixers() must keep the buckets");
-  setup_.fragments = fragments;
+  setup_ = setup;
   buckets_.assign(buckets.begin(), buckets.end());
   for (std::size_t bucket = 0; bucket < buckets_.size(); ++bucket)
-    engines_[bucket]->replace_mixer(fragments, *buckets_[bucket].mixer);
+    engines_[bucket]->replace_mixer(setup_, *buckets_[bucket].mixer);
 }
 
 Engine::~Engine() = default;

@@ -146,12 +146,13 @@ class Engine {
   // REQUIRES: no round is open, and EngineSetup::elastic is false.
   void set_buckets(std::span<const EngineBucket> buckets, Round next_round, const EngineStats& before);
 
-  // Continues as if the engine had been built with these fragments and mixers, and with the topology as it is
-  // now. Unlike set_buckets(), it keeps the views. The old mixers may already be destroyed.
+  // Continues as if the engine had been built with these mixers, and with the topology as it is now. `setup`
+  // may have other fragments, and other values for the fields that say which hops mix in place. Unlike
+  // set_buckets(), it keeps the views. The old mixers may already be destroyed.
   //
   // REQUIRES: the same ranges as in buckets(), no publish() or offer() so far, and no neighbour
   // has opened a round with this peer.
-  void replace_mixers(const FragmentSchedule& fragments, std::span<const EngineBucket> buckets);
+  void replace_mixers(const EngineSetup& setup, std::span<const EngineBucket> buckets);
 
   // Sets the first view and round of a peer that joins a run in progress. Call once, before any publish() or
   // install().

@@ -36,7 +36,8 @@ struct EngineSetup {
   // How many chunks may be in flight, over all buckets and rounds.
   std::size_t max_active_chunks = std::numeric_limits<std::size_t>::max();
   // The mixers overwrite each snapshot with its correction (RoundInfo::lent_snapshot), so a chunk needs no
-  // fp32 temporary. Requires synchronous rounds in which no hop mixes in place, and `max_open_rounds` of 1.
+  // fp32 temporary. If the trainer waits, they borrow its vector instead. Requires synchronous rounds, no
+  // `blocking_hops`, and `max_open_rounds` of 1.
   bool lends_snapshots = false;
   // A round exchanges only the chunks that start in its fragment of their bucket, and all rounds of a sweep
   // use the same graphs. Several fragments require `max_open_rounds` of 1, and a gradual schedule if the

@@ -94,6 +94,9 @@ struct RoundInfo {
   // it with the correction, and result() must set Affine::norm_accumulated. The vectors passed to begin() and
   // result() are this same memory if it is one fp32 array, and are empty otherwise.
   std::optional<VectorView> lent_snapshot = {};
+  // Set if that buffer is the trainer's vector itself. The last mix() must then overwrite it with the mixed
+  // values, and gets no vector of its own. This is the counter with which to round them; see write_view().
+  std::optional<std::uint64_t> lent_in_place = {};
 };
 
 // A payload that is encoded once and sent to every peer in `to`.

@@ -54,16 +54,16 @@ SnapshotStore::SnapshotStore(const EngineSetup& setup, const MixerTraits& traits
       traits_(traits),
       bucket_(bucket),
       size_(size),
-      always_in_place_(setup.trainer_waits && setup.max_open_rounds == 1 && !traits.asynchronous),
       stream_(stream),
       scratch_(std::move(scratch)) {
-  const bool wholly_delayed = !always_in_place_ && !traits.asynchronous && setup.blocking_hops == 0;
-  GOSSAMER_CHECK(!setup.lends_snapshots || (wholly_delayed && setup.max_open_rounds == 1),
-                 "only wholly delayed rounds can lend their snapshots");
   set_chunks(chunks);
 }
 
 void SnapshotStore::set_chunks(std::span<const Bucket> chunks) {
+  const bool has_single_rounds = setup_.max_open_rounds == 1 && !traits_.asynchronous;
+  GOSSAMER_CHECK(!setup_.lends_snapshots || (has_single_rounds && setup_.blocking_hops == 0),
+                 "only rounds that are wholly delayed or wholly in place can lend their snapshots");
+  always_in_place_ = setup_.trainer_waits && has_single_rounds;
   chunks_.clear();
   outer_.reset();
   momentum_.reset();
@@ -72,6 +72,8 @@ void SnapshotStore::set_chunks(std::span<const Bucket> chunks) {
     // An asynchronous peer adds up many corrections, which needs fp32.
     const Layout stored = traits_.asynchronous ? Layout::flat(layout.size()) : layout;
     chunks_.push_back({offset, layout.size(), {stream_, stored, scratch_}});
+    for (const Tensor& tensor : layout.tensors())
+      chunks_.back().tensor_ends.push_back(tensor.offset + tensor.count);
   }
   if (chunks_.empty()) chunks_.push_back({0, size_, {stream_, Layout::flat(size_), scratch_}});
   if (setup_.fragments.shares_snapshots()) share_memory_between_fragments();
@@ -181,8 +183,36 @@ bool SnapshotStore::stages_at_once() const {
   return is_only_bucket && chunks_.size() <= setup_.max_active_chunks;
 }
 
+// Whether the trainer's vector has the form of a snapshot, with each tensor within one fp32 or bf16 segment.
+bool SnapshotStore::can_lend_in_place(const Chunk& chunk) const {
+  if (borrowed_.is_flat()) return true;
+  bool fits = true;
+  chunk.range_of(borrowed_).for_each_segment([&](const VectorSegment& segment) {
+    const bool ends_tensor = std::ranges::binary_search(chunk.tensor_ends, segment.offset + segment.count);
+    if (!ends_tensor || segment.data == nullptr || segment.type == FloatType::fp16) fits = false;
+  });
+  return fits;
+}
+
+void SnapshotStore::lend(ChunkExchange& exchange, std::uint64_t published) {
+  RoundInfo& info = exchange.info;
+  if (!exchange.in_place) {
+    info.lent_snapshot = stored_snapshot(exchange);
+    return;
+  }
+  // A lent round repeats its earlier hops in each pass. That saves memory traffic, but a host is faster if
+  // it mixes an fp32 array once per hop, which needs no temporary if there is only one neighbour.
+  const auto has_one_neighbour = [](const Neighbourhood& edges) { return edges.out.size() <= 1; };
+  if (stream_.kind() == MemoryKind::host && borrowed_.is_flat() && has_one_neighbour(*info.edges) &&
+      std::ranges::all_of(info.later_hops, has_one_neighbour))
+    return;
+  const Chunk& chunk = chunks_[info.chunk];
+  info.lent_snapshot = exchange.staged.size() > 0 ? staged_values(exchange) : chunk.range_of(borrowed_);
+  info.lent_in_place = rounding_seed(chunk, setup_.self, published);
+}
+
 bool SnapshotStore::needs_staging(const ChunkExchange& exchange) const {
-  if (setup_.lends_snapshots) return false;
+  if (setup_.lends_snapshots) return exchange.in_place && !can_lend_in_place(chunks_[exchange.info.chunk]);
   if (exchange.in_place) return !borrowed_.is_flat();
   return chunks_[exchange.info.chunk].store.packed();
 }
@@ -192,7 +222,7 @@ std::span<const float> SnapshotStore::initial_values(ChunkExchange& exchange, Sc
   if (traits_.asynchronous) return chunk.permanent.span();
   if (exchange.staged.size() > 0) return staged_values(exchange);
   if (needs_staging(exchange)) return placeholder.span();
-  if (exchange.in_place) return chunk.range_of(borrowed_).flat();
+  if (exchange.in_place) return in_place_values(exchange);
   return flat_snapshot(exchange);
 }
 
@@ -241,6 +271,7 @@ std::span<float> SnapshotStore::flat_snapshot(ChunkExchange& exchange) {
 
 std::span<float> SnapshotStore::in_place_values(ChunkExchange& exchange) {
   const Chunk& chunk = chunks_[exchange.info.chunk];
+  if (exchange.info.lent_snapshot) return {};
   if (needs_staging(exchange)) return staged_values(exchange);
   return chunk.range_of(borrowed_).flat();
 }

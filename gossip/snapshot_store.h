@@ -53,7 +53,7 @@ class SnapshotStore {
   SnapshotStore(const EngineSetup& setup, const MixerTraits& traits, std::uint32_t bucket, std::size_t size,
                 std::span<const Bucket> chunks, Stream& stream, std::shared_ptr<ScratchPool> scratch);
 
-  // Replaces the chunks, after EngineSetup::fragments has changed. Discards all snapshots and corrections.
+  // Replaces the chunks, after the EngineSetup has changed. Discards all snapshots and corrections.
   void set_chunks(std::span<const Bucket> chunks);
 
   std::size_t chunk_count() const { return chunks_.size(); }
@@ -94,14 +94,15 @@ class SnapshotStore {
   // with staged_values().
   std::span<ChunkExchange> stage(std::span<ChunkExchange> exchanges);
   std::span<float> staged_values(ChunkExchange& exchange) const;
-  // Returns the snapshot as it is stored, for a mixer that overwrites it (EngineSetup::lends_snapshots).
-  VectorView stored_snapshot(ChunkExchange& exchange);
-  // Returns the same memory if it is an fp32 array, and otherwise an empty span.
+  // Sets RoundInfo::lent_snapshot, for a mixer that overwrites it (EngineSetup::lends_snapshots). Call it
+  // again after stage().
+  void lend(ChunkExchange& exchange, std::uint64_t published);
+  // Returns the snapshot if it is stored as an fp32 array, and otherwise an empty span.
   std::span<float> flat_snapshot(ChunkExchange& exchange);
 
   // --- Finishing a chunk ---
 
-  // In place: returns the values to change. REQUIRES: stage() was called.
+  // In place: returns the values to change, or nothing if they are lent. REQUIRES: stage() was called.
   std::span<float> in_place_values(ChunkExchange& exchange);
   // In place: stores those values in the trainer's vector, if they were staged. With `same_on_all_peers`, all
   // peers round them identically.
@@ -110,7 +111,7 @@ class SnapshotStore {
   void release(ChunkExchange& exchange);
   // Composes x -> a * x + add with the chunk's pending correction.
   void store_correction(ChunkExchange& exchange, double a, Scratch add);
-  // Likewise if the mixer has overwritten stored_snapshot() with `add`. REQUIRES: the chunk has no pending
+  // Likewise if the mixer has overwritten the lent snapshot with `add`. REQUIRES: the chunk has no pending
   // correction.
   void store_snapshot_as_correction(ChunkExchange& exchange, double a);
   // Returns the permanent snapshot, whose changes until apply() become the chunk's correction. However many
@@ -154,9 +155,10 @@ class SnapshotStore {
     std::size_t offset;  // in elements, from the start of the bucket
     std::size_t size;
     ChunkStore store;
-    Buffer<float> permanent = {};      // the snapshot of an asynchronous peer
-    Buffer<float> unmixed = {};        // its values before snapshot_to_change(), until apply()
-    Buffer<float> before_update = {};  // the copy of prepare_lookahead(), until take()
+    std::vector<std::size_t> tensor_ends = {};  // from the start of the chunk
+    Buffer<float> permanent = {};               // the snapshot of an asynchronous peer
+    Buffer<float> unmixed = {};                 // its values before snapshot_to_change(), until apply()
+    Buffer<float> before_update = {};           // the copy of prepare_lookahead(), until take()
   };
 
   // The fp32 result of a chunk, which has yet to be converted.
@@ -170,6 +172,8 @@ class SnapshotStore {
   void share_memory_between_fragments();
   void reserve();
 
+  VectorView stored_snapshot(ChunkExchange& exchange);
+  bool can_lend_in_place(const Chunk& chunk) const;
   bool needs_staging(const ChunkExchange& exchange) const;
   bool converts_on_device(VectorView vector) const;
   bool stages_at_once() const;
@@ -189,7 +193,7 @@ class SnapshotStore {
   const MixerTraits traits_;
   const std::uint32_t bucket_;
   const std::size_t size_;
-  const bool always_in_place_;
+  bool always_in_place_ = false;
   Stream& stream_;
   std::shared_ptr<ScratchPool> scratch_;
 

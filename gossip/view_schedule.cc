@@ -52,7 +52,8 @@ void ViewSchedule::start_with(const View& view) {
 
 void ViewSchedule::push(const View& view) { views_.push_back(make_entry(view)); }
 
-void ViewSchedule::topology_changed() {
+void ViewSchedule::schedule_changed(std::uint32_t hops) {
+  traits_.hops = hops;
   for (Entry& entry : views_) entry = make_entry(entry.view);
 }
 

@@ -53,8 +53,8 @@ class ViewSchedule {
   void start_with(const View& view);
   // Makes `view` the latest view.
   void push(const View& view);
-  // Repairs the graph of each view again, after the topology has changed.
-  void topology_changed();
+  // Repairs the graph of each view again, after the topology or the hops of a round have changed.
+  void schedule_changed(std::uint32_t hops);
   // Whether `round` belongs to a later view than the current one.
   bool ends_before(Round round) const;
   // Switches to the next view, which must exist. Returns the ranks that left, joined, restarted or became
@@ -90,7 +90,7 @@ class ViewSchedule {
 
   const PeerId self_;
   const FragmentSchedule& fragments_;
-  const MixerTraits traits_;
+  MixerTraits traits_;
   const Topology& topology_;
   std::deque<Entry> views_;  // never empty
 };

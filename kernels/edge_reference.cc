@@ -185,12 +185,13 @@ Result<device::HeldRound> upload_round(Stream& stream, const ChunkTable& chunks,
     held.flat = round.snapshot.flat().data();
   } else {
     std::vector<device::SnapshotTensor> tensors;
-    round.snapshot.for_each_segment([&](const VectorSegment& segment) {
-      GOSSAMER_CHECK(
-          segment.count == chunks.chunks()[tensors.size()].count && segment.type != FloatType::fp16,
-          "a snapshot must have one fp32 or bf16 segment per tensor");
-      tensors.push_back({segment.data, segment.type == FloatType::bf16});
-    });
+    for (const Chunk& tensor : chunks.chunks()) {
+      round.snapshot.subspan(tensor.first, tensor.count).for_each_segment([&](const VectorSegment& segment) {
+        GOSSAMER_CHECK(segment.count == tensor.count && segment.data && segment.type != FloatType::fp16,
+                       "each tensor of a snapshot must lie within one fp32 or bf16 segment");
+        tensors.push_back({segment.data, segment.type == FloatType::bf16});
+      });
+    }
     GOSSAMER_TRY_ASSIGN(const std::byte* const table, device.constant(std::as_bytes(std::span(tensors))));
     held.tensors = reinterpret_cast<const device::SnapshotTensor*>(table);
   }
@@ -481,6 +482,7 @@ Result<> hold_signs(Stream& stream, const Layout& layout, std::span<const std::b
 Result<> finish_round(Stream& stream, const Layout& layout, const SignRound& round, double* squared_norm) {
   GOSSAMER_CHECK(round.snapshot.size() == layout.size(), "the snapshot's size must match the layout");
   if (round.exchanges.empty()) {
+    if (round.in_place) return {};
     const VectorSegment zeros[] = {{.count = layout.size()}};
     copy_view(stream, VectorView(zeros), round.snapshot);
     return {};
@@ -492,19 +494,22 @@ Result<> finish_round(Stream& stream, const Layout& layout, const SignRound& rou
   const auto check = [&stream, &layout, untrusted] { return check_signs(stream, layout, untrusted); };
   if (stream.kind() != MemoryKind::host) {
     GOSSAMER_TRY_ASSIGN(const device::HeldRound held, upload_round(stream, format.chunks, round));
-    return format.launch(
-        stream, device::FinishRound{.round = held, .squared_norm = squared_norm, .expected = format.header},
-        check);
+    const device::FinishRound kernel{.round = held,
+                                     .in_place = round.in_place.has_value(),
+                                     .rounding = static_cast<std::uint32_t>(round.in_place.value_or(0)),
+                                     .squared_norm = squared_norm,
+                                     .expected = format.header};
+    return format.launch(stream, kernel, check);
   }
 
   GOSSAMER_TRY(check());
   std::vector<double> squares(format.chunks.parts());
   const bool finite = format.all_parts(stream, [&](const EdgePart& part) {
     FloatWindow snapshot(round.snapshot);
-    float* const origin = snapshot.open(part.first, part.count);
+    float* const values = snapshot.open(part.first, part.count);
     PartReplay replay(round, part, true);
-    replay.mix_hop(round.hop, replay.mix_earlier_hops(origin), origin, origin);
-    snapshot.write_back();
+    replay.mix_hop(round.hop, replay.mix_earlier_hops(values), round.in_place ? nullptr : values, values);
+    snapshot.write_back(round.in_place);
     squares[part.index] = replay.squares();
     return replay.finite();
   });

@@ -17,6 +17,8 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
+#include <optional>
 #include <span>
 
 #include "base/layout.h"
@@ -88,9 +90,12 @@ Result<double> sign_disagreement(Stream& stream, const Layout& layout, std::span
 // at a time, and only the last pass writes the references. The results are bitwise those of mix_signs(). If a
 // hop has several exchanges, their corrections are first added up. A device also takes one upload per pass.
 struct SignRound {
-  VectorView snapshot;                           // one fp32 array, or one fp32 or bf16 segment per tensor
+  VectorView snapshot;                           // each tensor lies within one fp32 or bf16 segment
   std::span<const HeldExchange> exchanges = {};  // in host memory, sorted by hop; may repeat a reference
   std::uint32_t hop = 0;                         // the current one
+  // Set if `snapshot` is the model itself. The value is the counter of its stochastic rounding, as in
+  // write_view().
+  std::optional<std::uint64_t> in_place = {};
 };
 
 // Returns the size in bytes of the payloads of encode_signs().
@@ -109,8 +114,9 @@ Result<std::size_t> encode_hop(Stream& stream, const Layout& layout, const SignR
                                std::span<const std::byte> reference, std::span<std::byte> payload);
 
 // Updates the references, and replaces the snapshot with the correction of the round, rounded to nearest
-// even. Adds the squared norm of each hop's correction to *squared_norm, unless that is null. Fails like
-// mix_signs(). REQUIRES: the payloads of earlier hops are valid, and those of this hop have the right size.
+// even, or in place with the mixed model. Adds the squared norm of each hop's correction to *squared_norm,
+// unless that is null. Fails like mix_signs().
+// REQUIRES: the payloads of earlier hops are valid, and those of this hop have the right size.
 Result<> finish_round(Stream& stream, const Layout& layout, const SignRound& round, double* squared_norm);
 
 }  // namespace gossamer

@@ -19,7 +19,10 @@ struct PythonReporter {
 
   bool record_due() const {
     Worker& worker = owner.worker();
-    return worker.reporter().records().due(worker.progress().step());
+    const MetricsLogger& records = worker.reporter().records();
+    const std::uint64_t step = worker.progress().step();
+    // In an asynchronous run, a step is no longer due once it has its record.
+    return records.due(step) || records.last_row() == step;
   }
 
   nb::dict stats() const {
@@ -85,9 +88,23 @@ void bind_reporter(nb::module_& module) {
         self.owner.call([&](Worker& worker) { return worker.record(lr); });
       },
       "lr"_a, "Makes the metrics record of the last step from the current model.");
+  type.attr("MAX_LEAD_STEPS") = messages::kMaxLeadSteps;
+  type.def_prop_ro(
+      "is_observed", [](const PythonReporter& self) { return self.owner.worker().is_observed(); },
+      "Whether a simulation follows the model of every step.");
+  type.def(
+      "show_model",
+      [](PythonReporter& self) { self.owner.call([](Worker& worker) { return worker.show_model(); }); },
+      "Tells that simulation that the script has changed the model since the last step.");
   type.def(
       "update_costs", [](PythonReporter& self) { self.owner.worker().update_recorded_costs(); },
       "Adds the time and the traffic since the last step to its record.");
+  type.def(
+      "leave_out_setup",
+      [](PythonReporter& self, double elapsed_s, double waited_s) {
+        self.owner.worker().leave_out_setup(elapsed_s, from_seconds(waited_s));
+      },
+      "elapsed_s"_a, "waited_s"_a, "Subtracts from the training time, and from the waiting time within it.");
   type.def("stats", &PythonReporter::stats, "Returns this peer's counters, without its evaluations.");
   type.def(
       "seconds",

@@ -1,16 +1,12 @@
-// What a rule (gossamer/_experiments/rules) needs from the runtime: its graphs, codecs, clock and report.
+// What a rule (gossamer/_experiments/rules) needs from the runtime: its graphs, clock and report.
 #include <nanobind/stl/unique_ptr.h>
 
 #include <algorithm>
-#include <cstring>
 
-#include "base/random.h"
-#include "gossip/mixers/mixers.h"
 #include "python/binding.h"
 #include "python/task_config.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/output_dir.h"
-#include "runtime/state/sketch_queue.h"
 #include "simulator/rules/rule_clock.h"
 #include "simulator/rules/rule_report.h"
 #include "simulator/rules/rule_settings.h"
@@ -25,11 +21,6 @@ using RuleArray = nb::ndarray<T, nb::ndim<kDimensions>, nb::c_contig, nb::device
 template <class Array>
 auto elements_of(const Array& array) {
   return std::span(array.data(), array.size());
-}
-
-template <class Matrix>
-auto row_of(const Matrix& matrix, std::size_t row) {
-  return elements_of(matrix).subspan(row * matrix.shape(1), matrix.shape(1));
 }
 
 // What a rule's peers derive from the config.
@@ -57,64 +48,9 @@ class RulePlan {
     return std::tuple(receivers, senders, weights, self_weights);
   }
 
-  Result<std::vector<double>> sketch(const RuleArray<float, 2>& models, std::uint64_t step) const {
-    std::vector<double> all;
-    SketchQueue queue(nullptr);
-    for (std::size_t row = 0; row < models.shape(0); ++row) {
-      GOSSAMER_TRY(queue.push(row_of(models, row), mix_seed(run.seeds.exchange, step)));
-      GOSSAMER_TRY_ASSIGN(const SketchQueue::Sketches ready, queue.take(/*wait=*/true));
-      all.insert(all.end(), ready.front().begin(), ready.front().end());
-    }
-    return all;
-  }
-
   const RunConfig run;
   const std::unique_ptr<Topology> topology;
   const IntervalMetrics intervals;  // only says when a record is due
-};
-
-// The codec of a run, for vectors that consist of the same tensors.
-class RuleCodec {
- public:
-  RuleCodec(const TaskConfig& config, const std::vector<TensorShape>& shapes)
-      : codec_(value_or_raise(make_compressor(config.run.compression))) {
-    setup_.seed = config.run.seeds.exchange;
-    for (const TensorShape& shape : shapes) layout_.add(std::to_string(layout_.tensors().size()), shape);
-    payload_ = AlignedBuffer<std::byte>(aligned(codec_->capacity(layout_)));
-  }
-
-  std::vector<nb::bytes> encode(const RuleArray<float, 2>& values, PeerId first, Round round,
-                                std::uint32_t index) {
-    if (values.shape(1) != layout_.size()) throw nb::value_error("the vectors do not match the shapes");
-    std::vector<nb::bytes> payloads;
-    for (PeerId row = 0; row < values.shape(0); ++row) {
-      const std::uint64_t seed = codec_seed(setup_, {.round = round, .self = first + row}, index);
-      const std::size_t used =
-          value_or_raise(codec_->encode(stream_, row_of(values, row), layout_, seed, payload_.span()));
-      decode_first(used, row_of(values, row));
-      payloads.emplace_back(payload_.span().data(), used);
-    }
-    return payloads;
-  }
-
-  void decode(const RuleArray<const std::uint8_t, 1>& payload, const RuleArray<float, 1>& values) {
-    if (values.size() != layout_.size() || payload.size() > payload_.span().size())
-      throw nb::value_error("the payload or the vector does not match the shapes");
-    std::memcpy(payload_.span().data(), payload.data(), payload.size());
-    decode_first(payload.size(), elements_of(values));
-  }
-
- private:
-  void decode_first(std::size_t bytes, std::span<float> values) {
-    const WeightedPayload one{payload_.span().first(bytes)};
-    value_or_raise(codec_->decode(stream_, {&one, 1}, layout_, {.target = DecodeTo::assign, .out = values}));
-  }
-
-  std::unique_ptr<Compressor> codec_;
-  MixerSetup setup_;  // has only the seed
-  Layout layout_;
-  Stream stream_;
-  AlignedBuffer<std::byte> payload_;
 };
 
 void bind_rule_plan(nb::module_& module) {
@@ -144,21 +80,7 @@ void bind_rule_plan(nb::module_& module) {
           [](const RulePlan& self, double epoch, double last_epoch) {
             return is_evaluation_due(self.run.report, epoch, last_epoch);
           },
-          "epoch"_a, "last_epoch"_a)
-      .def(
-          "sketch",
-          [](const RulePlan& self, const RuleArray<float, 2>& models, std::uint64_t step) {
-            const std::vector<double> all = value_or_raise(self.sketch(models, step));
-            return nb::bytearray(all.data(), all.size() * sizeof(double));
-          },
-          "models"_a.noconvert(), "step"_a, "Returns the float64 sketches of the rows, which are linear.");
-
-  nb::class_<RuleCodec>(module, "RuleCodec", "The codec of a run, for vectors of tensors with these shapes.")
-      .def(nb::init<const TaskConfig&, const std::vector<TensorShape>&>(), "config"_a, "shapes"_a)
-      .def("encode", &RuleCodec::encode, "values"_a.noconvert(), "first"_a, "round"_a, "index"_a,
-           "Takes a row for each peer from ``first`` on, and returns their payloads. The rows become what "
-           "those decode to. ``index`` tells apart the payloads of one round.")
-      .def("decode", &RuleCodec::decode, "payload"_a, "values"_a.noconvert());
+          "epoch"_a, "last_epoch"_a);
 }
 
 void bind_rule_clock(nb::module_& module) {
@@ -247,6 +169,7 @@ void bind_rules(nb::module_& module) {
       "check_rule_config", [](const TaskConfig& config) { value_or_raise(sim::check_rule_run(config.run)); },
       "config"_a, "Validates the config of a rule. Refuses the settings that a rule would ignore.");
   bind_rule_plan(module);
+  bind_rule_device(module);
   bind_rule_clock(module);
   bind_rule_report(module);
 }

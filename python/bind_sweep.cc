@@ -150,14 +150,17 @@ Row make_row(Values run, const Values& averaged, const std::vector<Evaluation>& 
 std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
   double steps = 0;
   double bytes = 0;
+  double received = 0;
   std::vector<Evaluation> finished;
   for (const sim::PeerOutcome& peer : outcome.peers) {
-    bytes += static_cast<double>(peer.bytes_sent);
     if (peer.crashed || peer.evicted) continue;
+    bytes += static_cast<double>(peer.bytes_sent);
+    received += static_cast<double>(peer.bytes_received);
     steps += static_cast<double>(peer.steps);
     finished.push_back({.loss = peer.loss, .accuracy = peer.accuracy, .scalars = peer.scalars});
   }
-  steps /= static_cast<double>(finished.size());
+  const auto survivors = static_cast<double>(finished.size());
+  steps = outcome.job_steps.value_or(steps / survivors);
   std::vector<Row> rows;
   for (const sim::CurvePoint& point : outcome.curve)
     // The final result replaces a point at the last step, which was evaluated on a subset of the test set.
@@ -165,6 +168,7 @@ std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
       rows.push_back(make_row({{"step", static_cast<double>(point.step)},
                                {"seconds", point.seconds},
                                {"bytes_sent", point.bytes_per_peer},
+                               {"bytes_received", point.bytes_received_per_peer},
                                {"loss", point.loss},
                                {"test_loss", point.test_loss},
                                {"accuracy", point.accuracy},
@@ -173,7 +177,8 @@ std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
   if (!outcome.error)
     rows.push_back(make_row({{"step", steps},
                              {"seconds", outcome.seconds},
-                             {"bytes_sent", bytes / static_cast<double>(outcome.peers.size())},
+                             {"bytes_sent", bytes / survivors},
+                             {"bytes_received", received / survivors},
                              {"loss", outcome.train_loss},
                              {"test_loss", outcome.loss},
                              {"accuracy", outcome.accuracy},
@@ -182,10 +187,12 @@ std::vector<Row> to_rows(const sim::SimulationOutcome& outcome) {
   return rows;
 }
 
-Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfig& config,
-                                                                const NetworkModel& network,
-                                                                std::size_t points, bool evaluate,
-                                                                const std::string& out, TorchModel* torch) {
+// The curve, the message of any error, and whether that is a divergence.
+using TrialOutcome = std::tuple<std::vector<Row>, std::string, bool>;
+
+Result<TrialOutcome> simulate_trial(const TrialConfig& config, const NetworkModel& network,
+                                    std::size_t points, bool evaluate, const std::string& out,
+                                    TorchModel* torch) {
   sim::SimulationSetup setup{.run = config.run,
                              .network = network.options,
                              .faults = network.faults,
@@ -200,7 +207,8 @@ Result<std::pair<std::vector<Row>, std::string>> simulate_trial(const TrialConfi
   setup.run.report.evaluate_every_epochs = 0;
   setup.run.report.interval_steps = out.empty() ? kNever : config.run.trainer.steps / points;
   GOSSAMER_TRY_ASSIGN(const sim::SimulationOutcome outcome, sim::simulate_fastest_way(setup));
-  return std::pair(to_rows(outcome), outcome.error ? outcome.error->message : "");
+  if (!outcome.error) return TrialOutcome(to_rows(outcome), "", false);
+  return TrialOutcome(to_rows(outcome), outcome.error->message, outcome.error->code == Errc::diverged);
 }
 
 void bind_trial_config(nb::module_& module) {
@@ -244,8 +252,8 @@ void bind_trial_config(nb::module_& module) {
         return call_runtime([&] { return simulate_trial(self, network, points, evaluate, out, torch); });
       },
       "network"_a, "points"_a, "evaluate"_a, "out"_a, "torch"_a.none() = nb::none(),
-      "Runs the built-in trainer. Returns its curve, and its error or an empty string. Each point of the "
-      "curve has the values of the run, and those of each peer's model.");
+      "Runs the built-in trainer. Returns its curve, its error or an empty string, and whether it has "
+      "diverged. Each point of the curve has the values of the run, and those of each peer's model.");
   type.def_prop_rw(
       "steps", [](const Config& self) { return self.run.trainer.steps; },
       [](Config& self, std::uint64_t steps) { self.run.trainer.steps = steps; });

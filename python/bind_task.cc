@@ -98,6 +98,14 @@ class PythonTorchModel final : public TorchModel {
     return {};
   }
 
+  Result<std::vector<std::size_t>> averaged_buffers(std::span<const std::byte> buffers) override {
+    std::vector<std::size_t> indices;
+    GOSSAMER_TRY(call_python([&] {
+      indices = nb::cast<std::vector<std::size_t>>(model_.attr("averaged_buffers")(to_bytearray(buffers)));
+    }));
+    return indices;
+  }
+
  private:
   void evaluate_copies(std::span<EvaluationRequest* const> requests) {
     std::vector<float> weights;
@@ -252,6 +260,7 @@ void bind_task(nb::module_& module) {
           "mark_temporary", [](TaskConfig& self) { self.run.temporary = true; },
           "Says that the output directory will only be read back and deleted.")
       .def_prop_ro("peers", [](const TaskConfig& self) { return self.run.topology.peers; })
+      .def_prop_ro("checks_memory", [](const TaskConfig& self) { return self.run.check_memory; })
       .def_prop_ro("model_seed", [](const TaskConfig& self) { return self.run.seeds.model; })
       .def_prop_ro("partition_seed", [](const TaskConfig& self) { return self.run.seeds.partition; })
       .def_prop_ro("unused_warning", [](const TaskConfig& self) { return self.run.unused_warning; })

@@ -1,4 +1,5 @@
 // Binds the topologies library for gossamer.Topology.
+#include "base/canonical_name.h"
 #include "base/yaml.h"
 #include "python/python_worker.h"
 #include "simulator/routing.h"
@@ -49,12 +50,15 @@ ListedEdges to_listed(const std::vector<EdgeSpec>& edges) {
 }
 
 // An unknown `rule` is reported when the topology is built.
+RequestedRule requested_rule(const std::optional<std::string>& rule) {
+  if (!rule) return std::nullopt;
+  return weight_rule(*rule).value_or(WeightRule::standard);
+}
+
 ListedEdges interpret_listed_weights(const ListedEdges& edges, bool directed, std::size_t peers,
                                      const std::optional<std::string>& rule) {
   GraphSpec graph{.edges = from_listed(edges), .directed = directed};
-  RequestedRule requested;
-  if (rule) requested = weight_rule(*rule).value_or(WeightRule::standard);
-  value_or_raise(interpret_weights(&graph, peers, requested));
+  value_or_raise(interpret_weights(&graph, peers, requested_rule(rule)));
   return to_listed(graph.edges);
 }
 
@@ -116,13 +120,17 @@ void bind_topology(nb::module_& module) {
 
   module.def(
       "graph_of_matrix",
-      [](const ListedEdges& entries, std::size_t peers) {
-        const GraphSpec graph = graph_of_matrix(from_listed(entries), peers);
+      [](const ListedEdges& entries, std::size_t peers, const std::optional<std::string>& rule) {
+        const GraphSpec graph =
+            value_or_raise(graph_of_matrix(from_listed(entries), peers, requested_rule(rule)));
         return std::tuple(to_listed(graph.edges), graph.directed);
       },
-      "entries"_a, "peers"_a,
+      "entries"_a, "peers"_a, "rule"_a.none(),
       "Takes the (column, row, value) of a matrix's entries. Returns its edges, and whether they are "
       "directed.");
+  module.def(
+      "name_key", [](const std::string& name) { return name_key(name); }, "name"_a,
+      "Returns what all spellings of a peer's name have in common.");
   module.def("interpret_weights", interpret_listed_weights, "edges"_a, "directed"_a, "peers"_a,
              "rule"_a.none(),
              "Returns the (sender, receiver, weight) of a graph or matrix, with None unless they are mixing "

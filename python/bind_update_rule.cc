@@ -5,6 +5,7 @@
 #include "kernels/samples.h"
 #include "python/python_worker.h"
 #include "runtime/worker/update/update_rule.h"
+#include "runtime/worker/update/worker_update_host.h"
 
 namespace gossamer {
 namespace {
@@ -40,7 +41,8 @@ class PythonUpdateRule {
  public:
   PythonUpdateRule(PythonWorker& owner, std::vector<ParameterTensor> tensors)
       : owner_(owner),
-        rule_(owner.worker(), *owner.state().update_statistics(), std::move(tensors),
+        host_(owner.worker()),
+        rule_(host_, *owner.state().update_statistics(), std::move(tensors),
               clipping_options_for(owner.simulated_host())) {}
 
   UpdateRule& rule() {
@@ -142,6 +144,7 @@ class PythonUpdateRule {
   }
 
   PythonWorker& owner_;
+  WorkerUpdateHost host_;
   UpdateRule rule_;
 };
 

@@ -142,6 +142,12 @@ void bind_functions(nb::module_& module) {
       "check_announced_size",
       [](std::uint64_t size, std::string_view what) { value_or_raise(check_announced_size(size, what)); },
       "size"_a, "what"_a, "Raises Error if this many bytes exceed the available memory.");
+  module.def(
+      "check_memory_need",
+      [](double bytes, std::string_view what, std::string_view remedy) {
+        value_or_raise(check_memory_need(bytes, what, remedy));
+      },
+      "bytes"_a, "what"_a, "remedy"_a, "Raises Error if ``what`` needs more than the available memory.");
   module.def("accept_signal_only_from", &accept_signal_only_from, "owner"_a, "signal"_a);
   nb::class_<StopPolicy>(module, "StopPolicy")
       .def(

@@ -12,5 +12,7 @@ struct TaskConfig {
 
 // bind_task() calls it.
 void bind_task_plan(nb::module_& module);
+// bind_rules() calls it.
+void bind_rule_device(nb::module_& module);
 
 }  // namespace gossamer

@@ -4,6 +4,7 @@
 
 #include <atomic>
 #include <cstdint>
+#include <map>
 #include <memory>
 #include <optional>
 #include <span>
@@ -14,6 +15,7 @@
 #include "base/random.h"
 #include "gossip/engine.h"
 #include "runtime/group/data_plane/session_env.h"
+#include "runtime/state/consensus_observer.h"
 #include "simulator/control.h"
 #include "simulator/events.h"
 #include "simulator/fiber.h"
@@ -33,6 +35,18 @@ class Simulation;
 // buffers of all peers, so they are enlarged only with a codec, and to at most two models.
 std::size_t min_window_bytes(const ExchangeOptions& run, const Topology& topology, const Layout& model,
                              double enlarged);
+
+// A peer's part of a point of the curve, which it leaves behind until the slowest peer has completed that
+// step.
+struct StepEnd {
+  std::uint64_t step = 0;
+  double seconds = 0;
+  std::uint64_t bytes_sent = 0;
+  std::uint64_t bytes_received = 0;
+  double loss = 0;
+  double loss_weight = 1;
+  std::vector<float> model = {};  // empty unless the curve is evaluated
+};
 
 // One incarnation of a peer, corresponding to a process in production.
 struct Peer {
@@ -58,7 +72,6 @@ struct Peer {
   bool finished = false;                  // its last step is done
   bool trains = false;                    // included in the metrics
   std::uint64_t begun = 0;                // completed steps at the last sample() call
-  std::vector<float> whole;               // priority_scheduling: the model after those steps
   std::optional<Error> engine_error;      // from the background thread
   Time busy_until;                        // when it stops computing or sleeping
   Time turn_due;                          // of background_turn
@@ -71,11 +84,19 @@ struct Peer {
   std::optional<StepTimes> step_times;
   PeerOutcome outcome;
 
+  // For the curve.
+  RecentLoss recent_loss;
+  std::uint64_t start_bytes = 0;  // what its fabric had sent before the first step
+  std::uint64_t start_bytes_received = 0;
+  std::uint64_t next_point = 0;                // the index of the next point that it adds to
+  std::map<std::uint64_t, StepEnd> step_ends;  // by the index of their point
+
   Peer(PeerId self, Incarnation one) : id(self), incarnation(one) {}
 
-  std::span<const float> model() const { return whole.empty() ? training->local_model() : whole; }
+  std::span<const float> model() const { return training->local_model(); }
   PeerModel view() const {
-    return {model(), &training->task(), training->last_loss(), training->last_weight()};
+    const double loss_weight = recent_loss.empty() ? 0 : training->last_weight();
+    return {model(), &training->task(), recent_loss.mean(), loss_weight};
   }
 };
 
@@ -139,8 +160,11 @@ class Simulation {
   void fail_unless_completed();
   std::vector<const Peer*> present() const;
   bool is_present(const Peer& peer) const;
-  bool holds_back_sample(const Peer& peer) const;
-  bool reached_sample(const std::vector<const Peer*>& peers);
+  bool is_member(PeerId id) const;
+  ConsensusObserver* consensus_observer();
+  void keep_step_end(Peer& peer);
+  bool combine_step_ends();
+  void sample_asynchronous_peers();
   bool others_finished(const Peer& peer) const;
   void run_watchdog();
   bool made_progress();
@@ -156,6 +180,7 @@ class Simulation {
   EventQueue queue_;
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> bus_;
+  ConsensusObserver consensus_observer_{[this](PeerId id) { return is_member(id); }};
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events
   std::optional<TaskFactory> tasks_;
@@ -168,8 +193,8 @@ class Simulation {
   double enlarged_ = 1;                          // simulated parameters per trained parameter
   std::uint64_t sample_every_ = 0;               // steps between curve points; 0 samples by time
   std::optional<Time> started_;                  // when the last peer began its first step
+  std::uint64_t steps_taken_ = 0;                // by all peers, including those that have left
   std::uint64_t samples_ = 0;                    // index of the next curve point
-  std::uint64_t sampled_ = 0;                    // step of the last curve point
   std::size_t busy_ = 0;                         // peers that have not ended
   std::size_t restarts_ = 0;                     // scheduled restarts
   std::atomic<std::uint64_t> script_calls_ = 0;  // calls into the runtime that have returned

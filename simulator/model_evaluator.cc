@@ -4,12 +4,11 @@
 #include <cmath>
 
 #include "kernels/vector.h"
+#include "trainer/averaged_buffers.h"
+#include "trainer/loop_rules.h"
 
 namespace gossamer::sim {
 namespace {
-
-// Minimum number of test samples for evaluating a local model.
-constexpr std::uint64_t kMinEvalSamples = 250;
 
 std::vector<double> mean_weights(std::span<const PeerModel> peers) {
   std::vector<double> mean(peers.front().weights.size());
@@ -48,19 +47,9 @@ Evaluation ModelEvaluator::evaluate_local(const PeerModel& peer, std::uint64_t m
 
 // Gives the task the buffers that belong to the average of these peers' models.
 void ModelEvaluator::average_buffers(std::span<const PeerModel> peers) {
-  const std::vector<UntrainedTensor> first = peers.front().task->untrained_tensors();
-  const std::vector<UntrainedTensor> own = task_->untrained_tensors();
-  for (std::size_t i = 0; i < own.size(); ++i)
-    if (own[i].kind != UntrainedTensor::Kind::frozen) std::ranges::copy(first[i].bytes, own[i].bytes.begin());
-
-  const std::span<float> mean = task_->float_buffers();
-  std::vector<double> sums(mean.size());
-  for (const PeerModel& peer : peers) {
-    const std::span<const float> values = peer.task->float_buffers();
-    for (std::size_t i = 0; i < sums.size(); ++i) sums[i] += values[i];
-  }
-  for (std::size_t i = 0; i < sums.size(); ++i)
-    mean[i] = static_cast<float>(sums[i] / static_cast<double>(peers.size()));
+  std::vector<Task*> tasks;
+  for (const PeerModel& peer : peers) tasks.push_back(peer.task);
+  gossamer::average_buffers(tasks, *task_);
 }
 
 CombinedModel ModelEvaluator::combine(std::span<const PeerModel> peers,
@@ -80,9 +69,7 @@ CombinedModel ModelEvaluator::combine(std::span<const PeerModel> peers,
 }
 
 void ModelEvaluator::evaluate_point(std::span<const PeerModel> peers, CurvePoint& point) {
-  // Evaluating all local models should cost about as much as evaluating the averaged model.
-  const std::uint64_t samples =
-      data_.test ? std::max<std::uint64_t>(data_.test->samples / peers.size(), kMinEvalSamples) : 0;
+  const std::uint64_t samples = live_samples(peers.size());
   if (has_buffers_)
     for (const PeerModel& peer : peers) peer.task->request_evaluation(peer.weights, samples);
   double loss_weights = 0;

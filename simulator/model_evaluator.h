@@ -5,20 +5,40 @@
 #include <memory>
 #include <optional>
 #include <span>
+#include <utility>
 #include <vector>
 
 #include "base/memory.h"
 #include "simulator/simulation.h"
-#include "trainer/data.h"
 #include "trainer/task.h"
 
 namespace gossamer::sim {
 
-// One peer's model, as it is now.
+// A peer's mean training loss since the previous point of the curve.
+class RecentLoss {
+ public:
+  void add(double loss) {
+    if (std::exchange(is_complete_, false)) *this = {};
+    sum_ += loss;
+    ++steps_;
+  }
+  // The mean remains until the next add(), which begins a new one.
+  void end_interval() { is_complete_ = true; }
+
+  bool empty() const { return steps_ == 0; }
+  double mean() const { return empty() ? 0 : sum_ / static_cast<double>(steps_); }
+
+ private:
+  double sum_ = 0;
+  std::uint64_t steps_ = 0;
+  bool is_complete_ = false;
+};
+
+// One peer's model at some moment.
 struct PeerModel {
   std::span<const float> weights;
   Task* task = nullptr;    // has its buffers
-  double loss = 0;         // of its last step
+  double loss = 0;         // see RecentLoss
   double loss_weight = 1;  // of that loss in a mean over the peers
 };
 
@@ -33,10 +53,10 @@ struct CombinedModel {
 
 class ModelEvaluator {
  public:
-  // `task` is one that no peer uses, and `data` must outlive this object. Only a PyTorch task has buffers,
-  // and can evaluate in the middle of a step, so `has_buffers` lets each peer's task test its model.
-  ModelEvaluator(std::unique_ptr<Task> task, const Split& data, bool has_buffers)
-      : task_(std::move(task)), data_(data), has_buffers_(has_buffers) {}
+  // `task` is one that no peer uses. Only a PyTorch task has buffers, and can evaluate in the middle of a
+  // step, so `has_buffers` lets each peer's task test its model.
+  ModelEvaluator(std::unique_ptr<Task> task, bool has_buffers)
+      : task_(std::move(task)), has_buffers_(has_buffers) {}
 
   // Has the buffers of the last combined model.
   Task& task() const { return *task_; }
@@ -52,7 +72,6 @@ class ModelEvaluator {
   void average_buffers(std::span<const PeerModel> peers);
 
   std::unique_ptr<Task> task_;
-  const Split& data_;
   const bool has_buffers_;
   Stream stream_;
 };

@@ -6,6 +6,7 @@
 #include <cmath>
 #include <filesystem>
 
+#include "base/canonical_name.h"
 #include "base/nearest.h"
 #include "base/text_file.h"
 #include "base/yaml.h"
@@ -96,7 +97,8 @@ PeerId read_peer(const YamlValue& value, const std::vector<PeerSpec>& members) {
   if (members.empty() || !value.is_scalar() ||
       value.text().find_first_not_of("0123456789") == std::string::npos)
     return static_cast<PeerId>(value.count(kPeers));
-  const auto named = std::ranges::find(members, value.text(), &PeerSpec::name);
+  const auto key_of = [](const PeerSpec& member) { return name_key(member.name); };
+  const auto named = std::ranges::find(members, name_key(value.text()), key_of);
   if (named != members.end()) return static_cast<PeerId>(named - members.begin());
   std::vector<std::string> names;
   for (const PeerSpec& member : members) names.push_back(member.name);
@@ -332,6 +334,12 @@ Duration Delay::mean() const {
 SpeedChange NetworkOptions::speed_at(Duration elapsed) const {
   const auto next = std::ranges::upper_bound(changes, elapsed, {}, &SpeedChange::at);
   return next == changes.begin() ? SpeedChange() : *std::prev(next);
+}
+
+bool NetworkOptions::describes_hosts() const {
+  const bool has_limits = bandwidth > 0 || nic_bandwidth > 0 || per_message > Duration::zero();
+  return has_limits || latency.mean() > NetworkOptions().latency.mean() || !links.empty() || !racks.empty() ||
+         compute.random();
 }
 
 bool NetworkOptions::random() const {

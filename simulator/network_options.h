@@ -88,6 +88,8 @@ struct NetworkOptions {
   SpeedChange speed_at(Duration elapsed) const;
   // Whether any delay or loss is random.
   bool random() const;
+  // Whether a link is slower than by default, or the step times vary. Otherwise a plan takes it for one host.
+  bool describes_hosts() const;
 };
 
 struct PartitionFault {

@@ -276,6 +276,7 @@ class ScriptedSimulation::Process final : public ScriptProcess, private Evaluati
     simulation_->build_host(peer_);
     options.synchronous_checkpoints = true;
     options.evaluation_observer = this;
+    options.consensus_observer = simulation_->consensus_observer();
     options.join = [this](SessionOptions session, Layout layout) {
       connected_ = true;
       Log* const log = session.log;

@@ -180,19 +180,26 @@ Result<> Simulation::compose() {
   GOSSAMER_TRY(build_network());
   const std::size_t n = topology_->peer_count();
   TaskFactory::Inputs inputs{.data = setup_.data, .peers_in_process = n};
+  if (setup_.torch && run_.check_memory) {
+    // The model, its gradient and the outcome's copy. What the exchange adds depends on the algorithm.
+    constexpr double kBytesPerParameterMin = 3 * sizeof(float);
+    const std::size_t parameters = setup_.torch->layout.size();
+    GOSSAMER_TRY(check_memory_need(kBytesPerParameterMin * static_cast<double>(n * parameters),
+                                   fmt::format("simulating {} models on the engine", n),
+                                   "use a smaller model or fewer peers"));
+  }
   if (setup_.torch) {
     const auto caller = [this](const std::function<Result<>()>& work) { return call_on_main_stack(work); };
     inputs.torch = std::make_shared<TorchPeers>(*setup_.torch, caller);
   }
   GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, n, std::move(inputs)));
   GOSSAMER_TRY_ASSIGN(std::unique_ptr<Task> spare_task, tasks_->make(0));
-  evaluator_.emplace(std::move(spare_task), tasks_->data(), setup_.torch != nullptr);
+  evaluator_.emplace(std::move(spare_task), setup_.torch != nullptr);
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1));
     GOSSAMER_TRY(begin(*peers_.back()));
   }
   busy_ = n;
-  samples_ = setup_.curve_points == 1 ? 1 : 0;  // a single point omits step 0
   return {};
 }
 
@@ -218,6 +225,7 @@ Result<> Simulation::begin(Peer& peer) {
                       .out = setup_.disks.empty() ? setup_.out : setup_.disks.at(peer.id),
                       .throttle = std::make_unique<SimThrottle>(*this, peer),
                       .defers_gradients = setup_.torch != nullptr};
+  if (!setup_.out.empty()) setup.consensus_observer = consensus_observer();  // only records need it
   GOSSAMER_TRY_ASSIGN(setup.task, tasks_->make(peer.id));
   if (peers_.size() == 1) GOSSAMER_TRY(emulate(setup.task->layout()));
   if (peers_.size() == 1 && past_.empty())
@@ -232,11 +240,18 @@ Result<> Simulation::begin(Peer& peer) {
   };
   peer.training = std::make_unique<TrainingPeer>(run_, std::move(setup), *peer.clock, log_);
   peer.fiber = std::make_unique<Fiber>([this, &peer] {
+    bool is_on_network = peer.incarnation > 1;
     const auto join_run = [&](SessionOptions options, Layout layout) {
+      is_on_network = true;
       return join(peer, std::move(options), std::move(layout));
     };
     const auto result = unless_out_of_memory([&] { return peer.training->run({.rank = peer.id}, join_run); });
-    ended(peer, result);
+    // A peer that fails while it allocates its model has no link to cut, and no results.
+    if (result || is_on_network) {
+      ended(peer, result);
+    } else if (status_) {
+      status_ = result;
+    }
   });
   schedule(peer, queue_.now());
   return {};
@@ -288,7 +303,8 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
                  .size_multiplier = enlarged_,
                  .verify_replicas = setup_.verify_replicas,
                  .may_have_slow_links =
-                     has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size()))};
+                     has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size())),
+                 .simulates_hosts = setup_.network.describes_hosts()};
   peer.fabric = env.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
@@ -343,6 +359,18 @@ bool Simulation::is_present(const Peer& peer) const {
          (run_.membership.mode == MembershipMode::fixed || (!gone && peer.trains));
 }
 
+// Like is_present(), but also for a script. A process that joins counts from its first step.
+bool Simulation::is_member(PeerId id) const {
+  const Peer& peer = *peers_[id];
+  if (peer.outcome.crashed || peer.outcome.error || peer.outcome.evicted) return false;
+  return bus_->alive(id) && (peer.trains || peer.incarnation == 1);
+}
+
+// Returns null for a synchronous run, whose records have the models of one step.
+ConsensusObserver* Simulation::consensus_observer() {
+  return run_.synchronization.mode == Synchronization::async ? &consensus_observer_ : nullptr;
+}
+
 std::vector<const Peer*> Simulation::present() const {
   std::vector<const Peer*> peers;
   for (const auto& peer : peers_)
@@ -350,71 +378,110 @@ std::vector<const Peer*> Simulation::present() const {
   return peers;
 }
 
-// Whether this peer alone shows that no curve point is due, which spares most steps a look at all peers.
-bool Simulation::holds_back_sample(const Peer& peer) const {
-  if (!is_present(peer)) return false;
-  if (!peer.trains) return true;
-  const bool follows_slowest = sample_every_ > 0 && run_.synchronization.mode != Synchronization::async;
-  return started_ && follows_slowest && peer.begun / sample_every_ < samples_;
+void Simulation::sample(Peer& sampling) {
+  const std::uint64_t steps = sampling.training->steps();
+  if (steps == 0) {
+    sampling.start_bytes = sampling.fabric->traffic().bytes_sent;
+    sampling.start_bytes_received = sampling.fabric->traffic().bytes_received;
+  }
+  if (steps == sampling.begun + 1) {
+    sampling.recent_loss.add(sampling.training->last_loss());
+    ++steps_taken_;
+  }
+  sampling.trains = true;
+  sampling.begun = steps;
+  // During the exact start, a peer that has joined copies another's model after each step.
+  const bool is_exact = steps <= run_.synchronization.exact_steps || is_elastic_all_reduce(run_);
+  if (sampling.incarnation > 1 && is_exact) observer_.model_replaced(sampling);
+  if (setup_.curve_points == 0) return;
+  if (run_.synchronization.mode == Synchronization::async || sample_every_ == 0)
+    return sample_asynchronous_peers();
+  keep_step_end(sampling);
+  while (combine_step_ends()) continue;
 }
 
-// Whether a curve point is due: at the start, then every sample_every_ steps of the slowest peer or of an
-// asynchronous job, or at fixed intervals in time-limited runs. Runs that are not synchronous report the mean
-// step.
-bool Simulation::reached_sample(const std::vector<const Peer*>& peers) {
-  const auto trains = [](const Peer* peer) { return peer->trains; };
-  if (!std::ranges::all_of(peers, trains)) return false;
-  if (!started_) started_ = queue_.now();
-  std::uint64_t smallest = std::numeric_limits<std::uint64_t>::max();
-  std::uint64_t sum = 0;
+// Local models drift apart between exchanges, so a point that is due waits for the next one.
+void Simulation::keep_step_end(Peer& peer) {
+  const SynchronizationOptions& schedule = run_.synchronization;
+  const std::uint64_t index = peer.begun / sample_every_;
+  const bool is_settled = !setup_.evaluate_curve || peer.finished || run_.trainer.adapt_every > 0 ||
+                          peer.begun <= schedule.exact_steps || schedule.exchanges_after(peer.begun);
+  if (index < std::max(peer.next_point, samples_) || !is_settled) return;
+  peer.next_point = index + 1;
+  const PeerSummary totals = peer.training->summary();
+  const PeerModel now = peer.view();
+  StepEnd& end = peer.step_ends[index];
+  end = {.step = peer.begun,
+         .seconds = totals.wall_s,
+         .bytes_sent = peer.outcome.bytes_sent + totals.bytes_sent,
+         .bytes_received = peer.outcome.bytes_received + totals.bytes_received,
+         .loss = now.loss,
+         .loss_weight = now.loss_weight};
+  if (setup_.evaluate_curve) end.model.assign(now.weights.begin(), now.weights.end());
+  peer.recent_loss.end_interval();
+}
+
+// Adds the next point to the curve and returns true, unless a peer has yet to reach it.
+bool Simulation::combine_step_ends() {
+  const auto is_awaited = [this](const Peer& peer) { return is_present(peer) && peer.step_ends.empty(); };
+  if (is_awaited(*peers_[slowest_])) return false;  // this spares most steps a look at all peers
+  const std::vector<const Peer*> peers = present();
+  if (peers.empty()) return false;
+  std::uint64_t index = std::numeric_limits<std::uint64_t>::max();
   for (const Peer* peer : peers) {
-    smallest = std::min(smallest, peer->begun);
-    sum += peer->begun;
+    slowest_ = peer->id;
+    if (is_awaited(*peer)) return false;
+    index = std::min(index, peer->step_ends.begin()->first);
   }
-  std::uint64_t index = 0;  // of the latest point that is due
-  if (sample_every_ > 0) {
-    const bool shares_work = run_.synchronization.mode == Synchronization::async;
-    const std::uint64_t steps = shares_work ? sum / peers.size() : smallest;
-    index = steps / sample_every_;
-  } else {
-    const Duration interval = run_.trainer.time / static_cast<std::int64_t>(setup_.curve_points);
-    index = static_cast<std::uint64_t>((queue_.now() - *started_) / interval);
+
+  CurvePoint point{.step = std::numeric_limits<std::uint64_t>::max()};
+  std::vector<PeerModel> models;
+  for (const Peer* peer : peers) {
+    const auto found = peer->step_ends.find(index);
+    if (found == peer->step_ends.end()) continue;  // it has joined later
+    const StepEnd& end = found->second;
+    point.step = std::min(point.step, end.step);
+    point.seconds = std::max(point.seconds, end.seconds);
+    point.bytes_per_peer += static_cast<double>(end.bytes_sent);
+    point.bytes_received_per_peer += static_cast<double>(end.bytes_received);
+    models.push_back({end.model, &peer->training->task(), end.loss, end.loss_weight});
   }
-  if (index < samples_) return false;
-  // Sample only after an exchange, because local models drift apart in between.
-  const bool settled = sample_every_ == 0 || !setup_.evaluate_curve ||
-                       run_.synchronization.mode != Synchronization::sync || run_.trainer.adapt_every > 0 ||
-                       smallest <= run_.synchronization.exact_steps ||
-                       run_.synchronization.exchanges_after(smallest);
-  if (!settled && !std::ranges::all_of(peers, &Peer::finished)) return false;
+  point.bytes_per_peer /= static_cast<double>(models.size());
+  point.bytes_received_per_peer /= static_cast<double>(models.size());
+  if (setup_.evaluate_curve) evaluator_->evaluate_point(models, point);
+  curve_.push_back(point);
   samples_ = index + 1;
-  sampled_ = run_.synchronization.mode == Synchronization::sync ? smallest : sum / peers.size();
+  for (const auto& peer : peers_)
+    peer->step_ends.erase(peer->step_ends.begin(), peer->step_ends.upper_bound(index));
   return true;
 }
 
-void Simulation::sample(Peer& sampling) {
-  sampling.trains = true;
-  sampling.begun = sampling.training->steps();
-  // During the exact start, a peer that has joined copies another's model after each step.
-  const bool is_exact = sampling.begun <= run_.synchronization.exact_steps || is_elastic_all_reduce(run_);
-  if (sampling.incarnation > 1 && is_exact) observer_.model_replaced(sampling);
-  // Copy the model, because the next exchanges update it layer by layer.
-  if (run_.priority_scheduling && setup_.evaluate_curve &&
-      (sample_every_ == 0 || sampling.begun % sample_every_ == 0))
-    sampling.whole.assign(sampling.training->local_model().begin(), sampling.training->local_model().end());
-  if (setup_.curve_points == 0 || holds_back_sample(*peers_[slowest_])) return;
+// A point is due at the start, and then whenever the job's step passes a multiple of sample_every_, or at
+// fixed intervals in a run with a time limit.
+void Simulation::sample_asynchronous_peers() {
   const std::vector<const Peer*> peers = present();
-  if (!reached_sample(peers)) {
-    for (const Peer* peer : peers)
-      if (holds_back_sample(*peer)) slowest_ = peer->id;
-    return;
+  if (peers.empty() || !std::ranges::all_of(peers, &Peer::trains)) return;
+  if (!started_) started_ = queue_.now();
+  const Duration elapsed = queue_.now() - *started_;
+  CurvePoint point{.step = steps_taken_ / peers_.size(), .seconds = seconds(elapsed)};
+  const Duration interval = run_.trainer.time / static_cast<std::int64_t>(setup_.curve_points);
+  const std::uint64_t index =
+      sample_every_ > 0 ? point.step / sample_every_ : static_cast<std::uint64_t>(elapsed / interval);
+  if (index < samples_) return;
+  samples_ = index + 1;
+
+  for (const Peer* peer : peers) {
+    const std::uint64_t sent = peer->outcome.bytes_sent + peer->fabric->traffic().bytes_sent;
+    point.bytes_per_peer += static_cast<double>(sent - std::min(sent, peer->start_bytes));
+    const std::uint64_t received = peer->outcome.bytes_received + peer->fabric->traffic().bytes_received;
+    point.bytes_received_per_peer +=
+        static_cast<double>(received - std::min(received, peer->start_bytes_received));
   }
-  CurvePoint point{.step = sampled_, .seconds = seconds(queue_.now() - *started_)};
-  const double share = 1 / static_cast<double>(peers.size());
-  for (const Peer* peer : peers)
-    point.bytes_per_peer += static_cast<double>(peer->fabric->traffic().bytes_sent) * share;
+  point.bytes_per_peer /= static_cast<double>(peers.size());
+  point.bytes_received_per_peer /= static_cast<double>(peers.size());
   if (setup_.evaluate_curve) evaluator_->evaluate_point(models_of(peers), point);
   curve_.push_back(point);
+  for (const auto& peer : peers_) peer->recent_loss.end_interval();
 }
 
 // Adds one peer's results to `outcome`. `is_at_rest` says whether the observer may inspect its final state.
@@ -449,12 +516,13 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
 Result<SimulationOutcome> Simulation::collect_results() {
   GOSSAMER_TRY(status_);
   SimulationOutcome outcome;
-  for (auto& peer : peers_) peer->whole.clear();
   outcome.events = queue_.executed();
   outcome.trace_hash = queue_.trace().hash();
   outcome.network = network_->counts();
   outcome.error = error_;
   outcome.curve = std::move(curve_);
+  if (run_.synchronization.mode == Synchronization::async)
+    outcome.job_steps = static_cast<double>(steps_taken_) / static_cast<double>(peers_.size());
   const bool elastic = run_.membership.mode == MembershipMode::elastic;
   const bool is_at_rest = !error_ && (elastic || setup_.faults.crashes.empty());
   Round rounds = 0;
@@ -469,7 +537,7 @@ Result<SimulationOutcome> Simulation::collect_results() {
   CombinedModel result;
   if (!peers.empty()) {
     for (const Peer* peer : peers)
-      outcome.train_loss += peer->training->last_loss() / static_cast<double>(peers.size());
+      outcome.train_loss += peer->recent_loss.mean() / static_cast<double>(peers.size());
     std::optional<PeerModel> server;
     if (const auto hub = peers.front()->training->session()->group().server()) server = peers_[*hub]->view();
     result = evaluator_->combine(models_of(peers), server);

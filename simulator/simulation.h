@@ -46,7 +46,7 @@ struct SimulationSetup {
   // Time without progress after which the run counts as deadlocked; 0 means two minutes. While a peer is
   // missing, the heartbeat and rejoin timeouts are added.
   Duration progress_bound{};
-  std::size_t curve_points = 20;  // number of samples of the training curve
+  std::size_t curve_points = 20;  // number of samples of the training curve after step 0
   bool evaluate_curve = true;     // if false, the curve has only times and bytes
   Split data;                     // optional preloaded result of load_data()
   // The model of the task `pytorch`; not owned. It is only called on the stack of simulate()'s caller.
@@ -64,16 +64,19 @@ struct SimulationSetup {
   Observer* observer = nullptr;  // optional; not owned
 };
 
+// Has each peer at the end of `step`, and the time of the last one. Asynchronous peers are all taken at the
+// same time, and `step` is that of the job.
 struct CurvePoint {
-  std::uint64_t step = 0;  // steps completed by every peer
+  std::uint64_t step = 0;
   double seconds = 0;
-  double loss = 0;                             // training loss, mean over the peers' last steps
+  double loss = 0;                             // mean training loss since the previous point
   double test_loss = 0;                        // of the averaged model
   double accuracy = 0;                         // of the averaged model
   std::map<std::string, double> scalars = {};  // its other metrics
   std::vector<Evaluation> local = {};          // of each peer's model, possibly on a subset of the test set
   double consensus_distance = 0;
   double bytes_per_peer = 0;  // sent so far
+  double bytes_received_per_peer = 0;
 };
 
 struct PeerOutcome {
@@ -99,7 +102,8 @@ struct PeerOutcome {
 };
 
 struct SimulationOutcome {
-  double seconds = 0;  // virtual time
+  std::optional<double> job_steps;  // of an asynchronous run: all steps that were taken, per peer
+  double seconds = 0;               // virtual time
   std::uint64_t events = 0;
   std::uint64_t trace_hash = 0;
   std::uint64_t models_hash = 0;
@@ -108,7 +112,7 @@ struct SimulationOutcome {
   double loss = 0;                        // of the averaged model, or the parameter server's
   double accuracy = 0;                    // of the same model
   std::map<std::string, double> scalars;  // its other metrics
-  double train_loss = 0;                  // mean over the peers' last steps
+  double train_loss = 0;                  // as in a CurvePoint
   double consensus_distance = 0;          // sqrt of the mean over peers of |x_i - mean|^2
   NetworkCounts network;
   std::uint32_t view = 0;  // final view number

@@ -26,6 +26,7 @@ PACKAGES = [
     "libboost-headers",
     "libhwy",
     "libprotobuf",
+    "libutf8proc",
     "nlohmann_json",
     "openssl",
     "spdlog",

@@ -30,14 +30,6 @@ class StoredGraph final : public Topology {
   std::vector<Neighbourhood> peers_;
 };
 
-// Returns a number that is equal for duplicate edges.
-std::uint64_t key(const EdgeSpec& edge, bool directed) {
-  PeerId first = edge.from;
-  PeerId second = edge.to;
-  if (!directed && first > second) std::swap(first, second);
-  return std::uint64_t{first} << 32 | second;
-}
-
 void set_weight(std::vector<Edge>* edges, PeerId peer, double weight) {
   std::ranges::lower_bound(*edges, peer, {}, &Edge::peer)->weight = weight;
 }
@@ -141,6 +133,13 @@ std::string describe(const EdgeSpec& edge, std::span<const PeerSpec> members) {
   return edge.weight ? fmt::format("[{}, {}]", ends, *edge.weight) : fmt::format("[{}]", ends);
 }
 
+std::uint64_t edge_key(const EdgeSpec& edge, bool directed) {
+  PeerId first = edge.from;
+  PeerId second = edge.to;
+  if (!directed && first > second) std::swap(first, second);
+  return std::uint64_t{first} << 32 | second;
+}
+
 std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,
                                      std::span<const PeerSpec> members) {
   // Single edges may override this rule, as they may the standard one, if it still applies to another.
@@ -163,7 +162,7 @@ std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, 
           i,
           fmt::format("edge {} connects a peer to itself; remove it, or add a weight to set the self weight",
                       describe(edge, members))};
-    if (const auto [at, inserted] = seen.emplace(key(edge, graph.directed), i); !inserted) {
+    if (const auto [at, inserted] = seen.emplace(edge_key(edge, graph.directed), i); !inserted) {
       const EdgeSpec& first = graph.edges[at->second];
       std::string message = fmt::format("edge {} duplicates edge {} of the list, {}; remove one of them",
                                         describe(edge, members), at->second + 1, describe(first, members));

@@ -23,6 +23,9 @@ bool declares_weights(WeightRule rule);
 // Whether a rule derives all weights, and so leaves no room for given ones. The other rules complete them.
 bool replaces_weights(WeightRule rule);
 
+// Returns a number that is equal for duplicate edges.
+std::uint64_t edge_key(const EdgeSpec& edge, bool directed);
+
 // Returns the first edge that has an endpoint out of range, is a duplicate, or has a missing or infinite
 // weight. A self-loop sets a self weight, so it must have a weight. The weight zero stands for no edge.
 std::optional<EdgeError> check_edges(const GraphSpec& graph, std::size_t peers, WeightRule weights,

@@ -2,14 +2,21 @@
 #include <algorithm>
 #include <cctype>
 #include <charconv>
+#include <cmath>
 #include <unordered_map>
+#include <unordered_set>
 
+#include "base/canonical_name.h"
 #include "topologies/explicit_graph.h"
 #include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
 namespace gossamer {
 namespace {
+
+// What arithmetic leaves in place of a zero is smaller than these fractions of the other entries.
+constexpr double kFloat32Noise = 0x1p-20;
+constexpr double kFloat64Noise = 0x1p-40;
 
 // Published graphs also have labels such as "St. Louis", "(0, 1)" and "2.5".
 bool is_address(const std::string& name) {
@@ -54,6 +61,26 @@ bool is_also_stochastic(const GraphSpec& graph, std::size_t peers) {
   return has_edges && (has_one_each(in_rows) || has_one_each(in_columns));
 }
 
+// Restores the sums of the rows, or of the columns. Self weights that are omitted will be completed anyway.
+void add_to_self_weights(GraphSpec* graph, const std::vector<EdgeSpec>& removed, bool by_columns) {
+  std::unordered_map<PeerId, double> missing;
+  for (const EdgeSpec& edge : removed) {
+    if (!graph->directed || by_columns) missing[edge.from] += *edge.weight;
+    if (!graph->directed || !by_columns) missing[edge.to] += *edge.weight;
+  }
+  for (EdgeSpec& edge : graph->edges)
+    if (edge.from == edge.to && edge.weight.value_or(0) != 0) edge.weight = *edge.weight + missing[edge.to];
+}
+
+// Keeps the first of each. Repeated mixing weights stay, to be refused: they might be meant to add up.
+void remove_repeated_edges(GraphSpec* graph) {
+  std::unordered_set<std::uint64_t> seen;
+  std::vector<EdgeSpec> kept;
+  for (const EdgeSpec& edge : graph->edges)
+    if (edge.weight || seen.insert(edge_key(edge, graph->directed)).second) kept.push_back(edge);
+  graph->edges = std::move(kept);
+}
+
 }  // namespace
 
 Failure too_many_edges(const std::string& origin) {
@@ -70,12 +97,46 @@ Failure direction_is_fixed(const std::string& origin) {
                   origin));
 }
 
-PeerSpec labelled_peer(std::string label) {
-  const bool may_be_host = is_address(label);
-  return {.name = std::move(label), .name_may_be_host = may_be_host};
+PeerSpec labelled_peer(std::string_view label) {
+  std::string name = canonical_name(label);
+  const bool may_be_host = is_address(name);
+  return {.name = std::move(name), .name_may_be_host = may_be_host};
+}
+
+// A mixing weight as small as float32's noise does not move a model noticeably, so it is no edge either way.
+// A rule would give it full weight, and its values may have any unit and range.
+Result<std::vector<EdgeSpec>> remove_noise(std::vector<EdgeSpec>* edges, RequestedRule rule) {
+  const bool is_replaced = rule && replaces_weights(*rule);
+  const auto size_of = [](const EdgeSpec& edge) { return std::abs(edge.weight.value_or(0)); };
+  double scale = is_replaced ? 0 : 1;
+  if (is_replaced)
+    for (const EdgeSpec& edge : *edges)
+      if (std::isfinite(size_of(edge))) scale = std::max(scale, size_of(edge));
+  const auto is_noise = [&](const EdgeSpec& edge) {
+    return size_of(edge) > 0 && size_of(edge) < kFloat32Noise * scale;
+  };
+  std::vector<EdgeSpec> removed;
+  for (const EdgeSpec& edge : *edges) {
+    if (edge.from == edge.to || !is_noise(edge)) continue;
+    if (is_replaced && size_of(edge) >= kFloat64Noise * scale)
+      return fail(Errc::invalid_argument,
+                  fmt::format("the entry W[{}, {}] is {:.3g}, less than a millionth of the largest, so it "
+                              "could be an edge or rounding noise; remove such edges (in a matrix, set them "
+                              "to zero), or if they are real, give all edges the weight 1",
+                              edge.to, edge.from, *edge.weight));
+    removed.push_back(edge);
+  }
+  if (removed.empty()) return removed;
+  for (EdgeSpec& edge : *edges)
+    if (edge.from == edge.to && is_noise(edge)) edge.weight = 0.0;
+  std::erase_if(*edges, is_noise);
+  return removed;
 }
 
 Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<EdgeSpec> noise, remove_noise(&graph->edges, rule));
+  if (!noise.empty() && !has_only_zeros_and_ones(*graph))
+    add_to_self_weights(graph, noise, rule == WeightRule::column_stochastic);
   if (rule && declares_weights(*rule)) return {};
   if (!rule || !replaces_weights(*rule)) {
     const bool has_weights = std::any_of(graph->edges.begin(), graph->edges.end(),
@@ -118,9 +179,9 @@ Result<std::vector<PeerId>> assign_ranks(const std::vector<std::string>& ids,
     if (numbered) seen[ranks[i]] = 1;
   }
   if (numbered) return ranks;
-  std::unordered_map<std::string_view, std::size_t> first;
+  std::unordered_map<std::string, std::size_t> first;
   for (std::size_t i = 0; i < ids.size(); ++i) {
-    if (const auto [at, inserted] = first.emplace(ids[i], i); !inserted)
+    if (const auto [at, inserted] = first.emplace(name_key(ids[i]), i); !inserted)
       return fail(Errc::invalid_argument, fmt::format("node {} occurs twice (entries {} and {}); remove one",
                                                       ids[i], at->second + 1, i + 1));
     ranks[i] = static_cast<PeerId>(i);
@@ -142,6 +203,7 @@ Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> e
   const std::vector<EdgeSpec> listed = edges;
   if (const auto read = interpret_weights(&spec.schedule[0], spec.peers, rule); !read)
     return fail(origin, read.error());
+  remove_repeated_edges(&spec.schedule[0]);
   // The remaining edges are in their original order.
   std::vector<std::size_t> remaining;
   for (std::size_t i = 0; i < listed.size() && remaining.size() < edges.size(); ++i) {

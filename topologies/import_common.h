@@ -41,8 +41,11 @@ Failure too_many_edges(const std::string& origin);
 Failure direction_is_fixed(const std::string& origin);
 
 // Returns the graph of a matrix, given its entries W[to][from] in any order. It is undirected if the matrix
-// is symmetric. Entries that are left out are zero, also on the diagonal.
-GraphSpec graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers);
+// is symmetric, apart from values that `rule` replaces. Entries that are left out are zero, also on the
+// diagonal, and so is rounding noise.
+//
+// Errors: invalid_argument for an entry that is not finite, or that could be either noise or an edge.
+Result<GraphSpec> graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers, RequestedRule rule);
 
 // Returns the topology whose rounds are such graphs. `members` may be empty.
 Result<TopologySpec> finish_matrices(std::vector<GraphSpec> rounds, std::size_t peers,
@@ -50,12 +53,20 @@ Result<TopologySpec> finish_matrices(std::vector<GraphSpec> rounds, std::size_t 
                                      RequestedRule rule);
 
 // Returns the peer for a node's label, or for a plain entry of a list of peers.
-PeerSpec labelled_peer(std::string label);
+PeerSpec labelled_peer(std::string_view label);
+
+// Removes the edges whose weight is rounding noise in place of a zero, and returns them. If there are any,
+// self weights that are noise become zero.
+//
+// Errors: invalid_argument for a weight that could be either noise or an edge.
+Result<std::vector<EdgeSpec>> remove_noise(std::vector<EdgeSpec>* edges, RequestedRule rule);
 
 // Decides what the numbers of an imported graph or matrix mean, and removes them unless they are mixing
 // weights. Without a declaration (see declares_weights()), zeros and ones only say where the edges are.
+// Rounding noise is no edge.
 //
-// Errors: invalid_argument if there is no rule, and the zeros and ones also form a stochastic matrix.
+// Errors: those of remove_noise(), and invalid_argument if there is no rule, and the zeros and ones also form
+// a stochastic matrix.
 Result<> interpret_weights(GraphSpec* graph, std::size_t peers, RequestedRule rule);
 
 // Removes the weights of an edge list, and the self loops, which only carry a weight.
@@ -68,8 +79,9 @@ std::string position(const std::string& origin, std::string_view text, std::size
 // follow the list order, and the ids are stored in `members` as names.
 Result<std::vector<PeerId>> assign_ranks(const std::vector<std::string>& ids, std::vector<PeerSpec>* members);
 
-// Validates the edges and the resulting topology. `edge_offsets` locates each edge in `text` for error
-// messages. Without a requested rule, selects explicit weights if every edge has one.
+// Merges repeated edges that have no mixing weight, and validates the edges and the resulting topology.
+// `edge_offsets` locates each edge in `text` for error messages. Without a requested rule, selects explicit
+// weights if every edge has one.
 Result<TopologySpec> finish_import(TopologySpec spec, std::vector<std::size_t> edge_offsets,
                                    std::string_view text, const std::string& origin, RequestedRule rule);
 

@@ -12,8 +12,10 @@
 #include <map>
 #include <unordered_map>
 
+#include "base/canonical_name.h"
 #include "base/table.h"
 #include "base/text_file.h"
+#include "topologies/explicit_graph.h"
 #include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
@@ -32,7 +34,7 @@ struct EdgeColumns {
 std::optional<EdgeColumns> columns_of_header(const TableRow& row) {
   const auto find = [&](std::string_view name) -> std::optional<std::size_t> {
     for (std::size_t i = 0; i < row.cells.size(); ++i)
-      if (boost::iequals(row.cells[i], name)) return i;
+      if (boost::iequals(canonical_name(row.cells[i]), name)) return i;
     return std::nullopt;
   };
   for (const auto& [first, second] : {std::pair("source", "target"), std::pair("from", "to")})
@@ -69,7 +71,8 @@ class EdgeListReader {
       spec.peers = names_.size();
     }
     GOSSAMER_TRY(assign_ranks(names_, &spec.members));
-    if (!request_.directed) GOSSAMER_TRY(merge_directions());
+    const bool keeps_weights = !request_.rule || !replaces_weights(*request_.rule);
+    if (!request_.directed && keeps_weights) GOSSAMER_TRY(merge_directions());
     spec.schedule.push_back({.edges = std::move(edges_), .directed = request_.directed});
     return finish_import(std::move(spec), offsets_, text_, origin_, request_.rule);
   }
@@ -124,7 +127,8 @@ class EdgeListReader {
           "the type of this edge contradicts the key `directed`; set `directed: true` next to `file` "
           "if all edges are directed, and only then");
     const std::string_view source = cells[columns_.source];
-    if (edges_.empty()) named_ = peer_count_ == 0 && !std::isfinite(parse_number(source).value_or(NAN));
+    if (edges_.empty())
+      named_ = peer_count_ == 0 && !std::isfinite(parse_number(canonical_name(source)).value_or(NAN));
     EdgeSpec edge;
     GOSSAMER_TRY_ASSIGN(edge.from, read_node(source));
     GOSSAMER_TRY_ASSIGN(edge.to, read_node(cells[columns_.target]));
@@ -141,22 +145,23 @@ class EdgeListReader {
 
   // A file uses either ranks or names. Mixing them indicates a typo or a header.
   Result<PeerId> read_node(std::string_view cell) {
-    if (cell.empty())
+    const std::string name = canonical_name(cell_text(cell));
+    if (name.empty())
       return invalid(cell,
                      "the cell is empty; name a node, or if this is a row index, add a header with an "
                      "empty heading for it, followed by source and target");
-    const std::optional<PeerId> rank = parse_rank(cell);
+    const std::optional<PeerId> rank = parse_rank(name);
     if (!named_) {
       if (rank) return *rank;
       return invalid(cell,
                      fmt::format("{} is not a valid rank; use non-negative integers", quote_cell(cell)));
     }
-    if (cell.find_first_not_of("0123456789") == cell.npos)
+    if (name.find_first_not_of("0123456789") == name.npos)
       return invalid(cell,
                      "the file mixes names and ranks; use only one, and call any column headers source "
                      "and target");
-    const auto [entry, inserted] = ranks_.try_emplace(cell, static_cast<PeerId>(names_.size()));
-    if (inserted) names_.push_back(cell_text(cell));
+    const auto [entry, inserted] = ranks_.try_emplace(name_key(name), static_cast<PeerId>(names_.size()));
+    if (inserted) names_.push_back(name);
     return entry->second;
   }
 
@@ -229,7 +234,7 @@ class EdgeListReader {
     for (EdgeSpec& edge : edges_) edge = {ranks[edge.from], ranks[edge.to], edge.weight};
   }
 
-  // Removes each edge that is the reverse of an earlier one. Other duplicates are reported later.
+  // Removes each edge that is the reverse of an earlier one. finish_import() handles other duplicates.
   Result<> merge_directions() {
     const auto key = [](PeerId from, PeerId to) { return std::uint64_t{from} << 32 | to; };
     const auto label = [&](PeerId rank) { return names_.empty() ? std::to_string(rank) : names_[rank]; };
@@ -245,9 +250,11 @@ class EdgeListReader {
       } else if (reverse->second != edge.weight) {
         return invalid(
             text_.substr(offsets_[i]),
-            fmt::format("edge [{}, {}] has a different weight in the opposite direction; if the graph "
-                        "is directed, set `directed: true` next to `file`",
-                        label(edge.from), label(edge.to)));
+            fmt::format(
+                "edge [{}, {}] has a different weight in the opposite direction; if the graph "
+                "is directed, set `directed: true` next to `file`, and if these are no mixing weights, "
+                "a rule such as `weights: metropolis`",
+                label(edge.from), label(edge.to)));
       }
     }
     edges_.resize(kept);
@@ -278,7 +285,7 @@ class EdgeListReader {
   bool has_three_ranks_ = true;  // every row so far
   bool named_ = false;
   std::vector<std::string> names_;
-  std::unordered_map<std::string_view, PeerId> ranks_;
+  std::unordered_map<std::string, PeerId> ranks_;  // by name_key()
   std::vector<EdgeSpec> edges_;
   std::vector<std::size_t> offsets_;  // of the edges in the text
 };

@@ -10,8 +10,10 @@
 #include <sstream>
 #include <unordered_map>
 
+#include "base/canonical_name.h"
 #include "base/text_file.h"
 #include "base/yaml.h"
+#include "topologies/explicit_graph.h"
 #include "topologies/import_common.h"
 #include "topologies/topology_file.h"
 
@@ -106,13 +108,13 @@ class NodeLinkReader {
   Result<TopologySpec> read(RequestedRule rule) {
     GOSSAMER_TRY(check_layout());
     GOSSAMER_TRY(read_nodes());
-    GOSSAMER_TRY(read_edges(edge_list_key()));
-    if (json_.contains("graph") && json_["graph"].is_object() && json_["graph"].contains("name") &&
-        json_["graph"]["name"].is_string())
-      spec_.name = json_["graph"]["name"].get<std::string>();
     if (!rule) {
       GOSSAMER_TRY_ASSIGN(rule, rule_of_graph());
     }
+    GOSSAMER_TRY(read_edges(edge_list_key(), rule));
+    if (json_.contains("graph") && json_["graph"].is_object() && json_["graph"].contains("name") &&
+        json_["graph"]["name"].is_string())
+      spec_.name = json_["graph"]["name"].get<std::string>();
     return finish_import(std::move(spec_), edge_offsets_, text_, origin_, rule);
   }
 
@@ -167,20 +169,43 @@ class NodeLinkReader {
     return {};
   }
 
+  // Gives `node` the attributes of the entry `index`, whose id is another spelling of its own.
+  Result<> merge_node(std::size_t index, Json* node) const {
+    const Json& other = json_["nodes"][index];
+    for (const char* key : kPlacementKeys) {
+      if (!other.contains(key)) continue;
+      if (node->contains(key) && node->at(key) != other[key])
+        return invalid_at("nodes", index,
+                          fmt::format("node {} occurs in two spellings, which differ in `{}`; remove one, or "
+                                      "rename it",
+                                      id_text(other["id"]), key));
+      (*node)[key] = other[key];
+    }
+    return {};
+  }
+
   Result<> read_nodes() {
-    const Json& nodes = json_["nodes"];
+    Json nodes = Json::array();
     std::vector<std::string> ids;
-    for (std::size_t i = 0; i < nodes.size(); ++i) {
-      const Json& node = nodes[i];
+    std::unordered_map<std::string, std::size_t> positions;  // in `ids`
+    for (std::size_t i = 0; i < json_["nodes"].size(); ++i) {
+      const Json& node = json_["nodes"][i];
       if (!node.is_object() || !node.contains("id") || node["id"].is_null())
         return invalid_at("nodes", i, "expected an object with an \"id\"");
-      ids.push_back(id_text(node["id"]));
+      const std::string spelling = id_text(node["id"]);
+      const auto [first, is_new] = positions.try_emplace(name_key(spelling), ids.size());
+      if (!is_new && id_text(nodes[first->second]["id"]) != spelling) {
+        GOSSAMER_TRY(merge_node(i, &nodes[first->second]));
+        continue;
+      }
+      ids.push_back(canonical_name(spelling));
+      nodes.push_back(node);
     }
     spec_.peers = ids.size();
     const auto ranks = assign_ranks(ids, &spec_.members);
     if (!ranks) return fail(origin_, ranks.error());
     if (const auto placed = place_nodes(nodes, *ranks, &spec_); !placed) return fail(origin_, placed.error());
-    for (std::size_t i = 0; i < ids.size(); ++i) ranks_.emplace(ids[i], (*ranks)[i]);
+    for (std::size_t i = 0; i < ids.size(); ++i) ranks_.emplace(name_key(ids[i]), (*ranks)[i]);
     return {};
   }
 
@@ -190,7 +215,7 @@ class NodeLinkReader {
       return invalid_at(list, index, "expected an object with \"source\" and \"target\"");
     const auto rank_of = [&](const char* end) -> Result<PeerId> {
       const std::string id = id_text(entry[end]);
-      if (const auto found = ranks_.find(id); found != ranks_.end()) return found->second;
+      if (const auto found = ranks_.find(name_key(id)); found != ranks_.end()) return found->second;
       return invalid_at(list, index,
                         fmt::format("no node has the id {}; add it to \"nodes\" or correct the edge", id));
     };
@@ -204,10 +229,11 @@ class NodeLinkReader {
     return edge;
   }
 
-  Result<> read_edges(const std::string& list) {
+  Result<> read_edges(const std::string& list, RequestedRule rule) {
     GraphSpec& graph = spec_.schedule.emplace_back();
     graph.directed = json_.value("directed", false);
     const bool is_multigraph = json_.value("multigraph", false);
+    const bool keeps_weights = !rule || !replaces_weights(*rule);
     std::set<std::pair<PeerId, PeerId>> unweighted;
     for (std::size_t i = 0; i < json_[list].size(); ++i) {
       GOSSAMER_TRY_ASSIGN(const EdgeSpec edge, read_edge(list, i));
@@ -217,7 +243,8 @@ class NodeLinkReader {
         if (!graph.directed && ends.first > ends.second) std::swap(ends.first, ends.second);
         const bool is_plain_loop = edge.from == edge.to && !edge.weight;
         if (is_plain_loop || !unweighted.insert(ends).second) continue;
-      } else if (is_multigraph && json_[list][i].contains("key") && json_[list][i]["key"] != 0) {
+      } else if (is_multigraph && keeps_weights && json_[list][i].contains("key") &&
+                 json_[list][i]["key"] != 0) {
         return invalid_at(list, i,
                           "the multigraph has weighted parallel edges; convert it with networkx.Graph(G)");
       }
@@ -232,7 +259,7 @@ class NodeLinkReader {
   std::string_view text_;
   const std::string& origin_;
   TopologySpec spec_;
-  std::unordered_map<std::string, PeerId> ranks_;  // by node id
+  std::unordered_map<std::string, PeerId> ranks_;  // by the name_key() of a node's id
   std::vector<std::size_t> edge_offsets_;
 };
 

@@ -5,7 +5,9 @@
 #include <cmath>
 #include <tuple>
 
+#include "base/canonical_name.h"
 #include "base/table.h"
+#include "topologies/explicit_graph.h"
 #include "topologies/import_common.h"
 #include "topologies/normalize.h"
 
@@ -17,7 +19,7 @@ constexpr double kTextTolerance = 1e-4;
 
 // `entries` are sorted by their rows, and then by their columns.
 std::vector<EdgeSpec> without_rounding_error(const std::vector<EdgeSpec>& entries, std::size_t peers,
-                                             RequestedRule rule) {
+                                             RequestedRule rule, double tolerance) {
   std::vector<Neighbourhood> nodes(peers);
   for (Neighbourhood& node : nodes) node.self_weight = 0;
   for (const auto& [from, to, weight] : entries) {
@@ -28,13 +30,37 @@ std::vector<EdgeSpec> without_rounding_error(const std::vector<EdgeSpec>& entrie
     nodes[to].in.push_back({from, *weight});
     nodes[from].out.push_back({to, *weight});
   }
-  normalize_weights(nodes, rule == WeightRule::column_stochastic, kTextTolerance);
+  normalize_weights(nodes, rule == WeightRule::column_stochastic, tolerance);
   std::vector<EdgeSpec> exact;
   for (PeerId to = 0; to < peers; ++to) {
     exact.push_back({to, to, nodes[to].self_weight});
     for (const Edge& edge : nodes[to].in) exact.push_back({edge.peer, to, edge.weight});
   }
   return exact;
+}
+
+Result<std::vector<EdgeSpec>> without_noise(std::vector<EdgeSpec> entries, std::size_t peers,
+                                            RequestedRule rule) {
+  GOSSAMER_TRY_ASSIGN(const std::vector<EdgeSpec> removed, remove_noise(&entries, rule));
+  if (removed.empty() || (rule && replaces_weights(*rule))) return entries;
+  std::vector<double> noise(peers);  // in the row and the column of each peer
+  for (const EdgeSpec& entry : removed) {
+    noise[entry.from] += std::abs(*entry.weight);
+    noise[entry.to] += std::abs(*entry.weight);
+  }
+  const double tolerance = std::ranges::max(noise);
+  std::erase_if(entries, [](const EdgeSpec& entry) { return entry.weight == 0.0; });
+  std::ranges::sort(entries, {}, [](const EdgeSpec& entry) { return std::pair(entry.to, entry.from); });
+  return without_rounding_error(entries, peers, rule, kInputTolerance + tolerance);
+}
+
+bool is_same_name(std::string_view a, std::string_view b) { return name_key(a) == name_key(b); }
+
+bool is_numeral(std::string_view cell) { return parse_number(cell).has_value(); }
+
+bool is_fraction(std::string_view cell) {
+  const double number = parse_number(cell).value_or(0);
+  return std::isfinite(number) && number != std::floor(number);
 }
 
 bool counts_rows_or_columns(std::span<const std::string_view> labels) {
@@ -49,13 +75,16 @@ class MatrixReader {
   Result<TopologySpec> read(RequestedRule rule) {
     GOSSAMER_TRY(measure());
     GOSSAMER_TRY(find_labels());
+    // The entries come first, because cells that are no numbers may have passed for labels.
+    GOSSAMER_TRY_ASSIGN(std::vector<EdgeSpec> entries, read_entries());
     std::vector<PeerSpec> members;
     GOSSAMER_TRY_ASSIGN(const std::vector<PeerId> ranks, rank_rows(&members));
-    GOSSAMER_TRY_ASSIGN(std::vector<EdgeSpec> entries, read_entries());
-    entries = without_rounding_error(entries, peers(), rule);
+    entries = without_rounding_error(entries, peers(), rule, kTextTolerance);
     for (EdgeSpec& entry : entries) entry = {ranks[entry.from], ranks[entry.to], entry.weight};
+    auto graph = graph_of_matrix(std::move(entries), peers(), rule);
+    if (!graph) return fail(origin_, graph.error());
     std::vector<GraphSpec> rounds;
-    rounds.push_back(graph_of_matrix(std::move(entries), peers()));
+    rounds.push_back(*std::move(graph));
     return finish_matrices(std::move(rounds), peers(), std::move(members), origin_, rule);
   }
 
@@ -85,8 +114,8 @@ class MatrixReader {
     // Headings that are numbers leave the table with a spare row, or repeat the row index.
     if (first_column_.size() == columns_ + 1) return counts_rows_or_columns(top);
     const std::span<const std::string_view> index = std::span(first_column_).subspan(1);
-    if (top.size() < columns_) return std::ranges::equal(top, index);
-    return has_no_numbers(top.first(1)) && std::ranges::equal(top.subspan(1), index);
+    if (top.size() < columns_) return std::ranges::equal(top, index, is_same_name);
+    return has_no_numbers(top.first(1)) && std::ranges::equal(top.subspan(1), index, is_same_name);
   }
 
   // Moves the header to `column_labels_`, and leaves only the rows of the matrix in `first_column_`.
@@ -103,7 +132,8 @@ class MatrixReader {
       return invalid(
           fmt::format("a matrix must be square, apart from one header and one row index, but the table has "
                       "{} rows and {} "
-                      "columns; if it is an edge list, give it the header source,target",
+                      "columns; if it is an edge list, give it the header source,target, and if it has "
+                      "decimal commas, replace them with points",
                       peers(), columns_));
     if (has_header_) column_labels_ = top.last(peers());
     return {};
@@ -113,14 +143,17 @@ class MatrixReader {
   Result<std::vector<PeerId>> rank_rows(std::vector<PeerSpec>* members) const {
     const bool has_both = has_header_ && has_index_;
     const bool has_ids = has_both && !counts_rows_or_columns(first_column_);
-    if (has_ids ? !std::ranges::equal(first_column_, column_labels_)
+    if (has_ids ? !std::ranges::equal(first_column_, column_labels_, is_same_name)
                 : has_both && !has_no_numbers(column_labels_) && !counts_rows_or_columns(column_labels_))
       return labels_differ();
+    if (has_ids && std::ranges::any_of(first_column_, is_fraction) &&
+        std::ranges::all_of(first_column_, is_numeral))
+      return invalid_labels("its labels are fractions; add a letter to each");
     std::vector<std::string> ids;
     for (std::size_t i = 0; i < peers(); ++i)
-      ids.push_back(has_ids ? cell_text(first_column_[i]) : std::to_string(i));
+      ids.push_back(has_ids ? canonical_name(cell_text(first_column_[i])) : std::to_string(i));
     auto ranks = assign_ranks(ids, members);
-    if (!ranks) return fail(origin_, ranks.error());
+    if (!ranks) return invalid_labels(ranks.error().message);
     return ranks;
   }
 
@@ -147,11 +180,20 @@ class MatrixReader {
   }
 
   Failure labels_differ() const {
-    const auto [row, column] = std::ranges::mismatch(first_column_, column_labels_);
-    return invalid(
-        fmt::format("line {} was read as a header, but it has {} where the row index has {}; give the rows "
-                    "and the columns the same labels, in the same order, and leave no weight empty",
-                    first_row_.line, quote_cell(*column), quote_cell(*row)));
+    const auto [row, column] = std::ranges::mismatch(first_column_, column_labels_, is_same_name);
+    return invalid_labels(
+        fmt::format("it has {} where the row index has {}; give the rows and the columns the same labels, in "
+                    "the same order",
+                    quote_cell(*column), quote_cell(*row)));
+  }
+
+  // With a header and a row index, a table has the same shape as a matrix whose first cell is no number.
+  Failure invalid_labels(const std::string& problem) const {
+    const std::size_t line = first_row_.line;
+    if (first_row_.cells.size() < columns_ || has_no_numbers(first_column_))
+      return invalid(fmt::format("line {} was read as a header, but {}", line, problem));
+    return invalid(fmt::format("line {}, column 1: {}; or if this line is a header, {}", line,
+                               explain_invalid_number(first_row_.cells.front()), problem));
   }
 
   Failure invalid(const std::string& message) const {
@@ -170,7 +212,13 @@ class MatrixReader {
 
 }  // namespace
 
-GraphSpec graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers) {
+Result<GraphSpec> graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers, RequestedRule rule) {
+  for (const EdgeSpec& entry : entries)
+    if (!std::isfinite(*entry.weight))
+      return fail(Errc::invalid_argument,
+                  fmt::format("the entry W[{}, {}] is {}, not a finite number; replace it", entry.to,
+                              entry.from, *entry.weight));
+  GOSSAMER_TRY_ASSIGN(entries, without_noise(std::move(entries), peers, rule));
   // Zeros on the diagonal become edges, because the runtime would fill in a missing self weight.
   std::erase_if(entries, [](const EdgeSpec& entry) { return entry.weight == 0.0; });
   for (PeerId rank = 0; rank < peers; ++rank) entries.push_back({rank, rank, 0.0});
@@ -179,13 +227,16 @@ GraphSpec graph_of_matrix(std::vector<EdgeSpec> entries, std::size_t peers) {
   const auto have_same_ends = [&](const EdgeSpec& a, const EdgeSpec& b) { return ends(a) == ends(b); };
   entries.erase(std::unique(entries.begin(), entries.end(), have_same_ends), entries.end());
 
+  // Uniform weights are the same for both kinds of graph, and checkpoints record the kind.
+  const bool ignores_values = rule && replaces_weights(*rule) && rule != WeightRule::uniform;
   const auto has_mirror_image = [&](const EdgeSpec& entry) {
     const auto mirrored = std::ranges::lower_bound(entries, std::pair(entry.to, entry.from), {}, ends);
-    return mirrored != entries.end() && *mirrored == EdgeSpec{entry.to, entry.from, entry.weight};
+    return mirrored != entries.end() && ends(*mirrored) == std::pair(entry.to, entry.from) &&
+           (ignores_values || mirrored->weight == entry.weight);
   };
   const bool directed = !std::ranges::all_of(entries, has_mirror_image);
   if (!directed) std::erase_if(entries, [](const EdgeSpec& entry) { return entry.from > entry.to; });
-  return {.edges = std::move(entries), .directed = directed};
+  return GraphSpec{.edges = std::move(entries), .directed = directed};
 }
 
 Result<TopologySpec> finish_matrices(std::vector<GraphSpec> rounds, std::size_t peers,

@@ -101,7 +101,9 @@ Result<TopologySpec> read_npy(std::string_view bytes, const std::string& origin,
     std::vector<EdgeSpec> entries;
     for (const auto& entry : round)
       entries.push_back({entry[0].get<PeerId>(), entry[1].get<PeerId>(), entry[2].get<double>()});
-    rounds.push_back(graph_of_matrix(std::move(entries), peers));
+    auto graph = graph_of_matrix(std::move(entries), peers, request.rule);
+    if (!graph) return fail(origin, graph.error());
+    rounds.push_back(*std::move(graph));
   }
   return finish_matrices(std::move(rounds), peers, {}, origin, request.rule);
 }

@@ -2,7 +2,7 @@
 //
 // For 2, 4, 8 and 16 peers it is the hypercube, which averages exactly. Otherwise, the first two matchings
 // form a ring or a path, which connects all peers, and the others are pseudorandom. With an odd number of
-// peers, one rests in each round.
+// peers, one rests in each round. The option `reaches_all` selects a longer one (reaching_matchings.h).
 #include <algorithm>
 #include <bit>
 #include <numeric>
@@ -11,6 +11,7 @@
 #include "topologies/family_list.h"
 #include "topologies/graph_rule.h"
 #include "topologies/random_permutation.h"
+#include "topologies/reaching_matchings.h"
 
 namespace gossamer {
 namespace {
@@ -114,8 +115,8 @@ class Matchings final : public Topology {
 // order.
 class OrderedMatchings final : public Topology {
  public:
-  explicit OrderedMatchings(std::vector<PeerId> order)
-      : graph_(Matchings::best(order.size())), order_(std::move(order)), places_(order_.size()) {
+  OrderedMatchings(std::unique_ptr<Topology> graph, std::vector<PeerId> order)
+      : graph_(std::move(graph)), order_(std::move(order)), places_(order_.size()) {
     for (PeerId place = 0; place < order_.size(); ++place) places_[order_[place]] = place;
   }
 
@@ -129,7 +130,8 @@ class OrderedMatchings final : public Topology {
       const auto found = std::ranges::lower_bound(live, rank);
       if (found != live.end() && *found == rank) order.push_back(static_cast<PeerId>(found - live.begin()));
     }
-    return std::make_unique<OrderedMatchings>(std::move(order));
+    // The matchings depend only on the number of peers.
+    return std::make_unique<OrderedMatchings>(graph_->resized(live), std::move(order));
   }
 
   Neighbourhood at(Round round, PeerId self) const override {
@@ -141,7 +143,7 @@ class OrderedMatchings final : public Topology {
   }
 
  private:
-  std::unique_ptr<Matchings> graph_;
+  std::unique_ptr<Topology> graph_;
   std::vector<PeerId> order_;
   std::vector<PeerId> places_;  // the inverse of `order_`
 };
@@ -149,7 +151,9 @@ class OrderedMatchings final : public Topology {
 Result<std::unique_ptr<Topology>> make_matchings(const FamilyRequest& request) {
   GOSSAMER_TRY(reject_weight_rule("matchings", request.weights,
                                   "1/2 each for the local and the received model", kEqualShareRules));
-  if (!request.options || !request.options->contains("order")) return Matchings::best(request.peers);
+  std::unique_ptr<Topology> graph =
+      request.flag("reaches_all") ? make_reaching_matchings(request.peers) : Matchings::best(request.peers);
+  if (!request.options || !request.options->contains("order")) return graph;
   std::vector<PeerId> order;
   for (const double rank : request.options->at("order")) order.push_back(static_cast<PeerId>(rank));
   std::vector<PeerId> ranks(request.peers);
@@ -157,7 +161,7 @@ Result<std::unique_ptr<Topology>> make_matchings(const FamilyRequest& request) {
   if (!std::ranges::is_permutation(order, ranks))
     return fail(Errc::invalid_argument, "matchings: order must list each rank from 0 to " +
                                             std::to_string(request.peers - 1) + " once");
-  return std::make_unique<OrderedMatchings>(std::move(order));
+  return std::make_unique<OrderedMatchings>(std::move(graph), std::move(order));
 }
 
 }  // namespace
@@ -166,7 +170,9 @@ Family matchings_family() {
   return {"matchings",
           "at most four fixed pairings in turn, for any n; symmetric; the hypercube for n = 2, 4, 8 and 16",
           {{"order", FamilyOption::Kind::counts, 0, 1e6,
-            "the ranks that take the places 0, 1, ... of the graph (default: ascending)"}},
+            "the ranks that take the places 0, 1, ... of the graph (default: ascending)"},
+           {"reaches_all", FamilyOption::Kind::flag, 0, 1,
+            "log2 n pairings, in which every model reaches every peer (default: at most four)"}},
           make_matchings,
           true};
 }

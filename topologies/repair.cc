@@ -225,6 +225,22 @@ class Pairings {
     return 1 - remaining;
   }
 
+  // Returns |P - J|^2 in the Frobenius norm. That is the variance which independent updates keep around their
+  // mean after one period, relative to the variance of that mean. A large graph is sampled.
+  double remaining_variance() const {
+    constexpr std::size_t kMaxSources = 256;
+    const std::size_t peers = components_.size();
+    const std::size_t sources = std::min(peers, kMaxSources);
+    double squares = 0;
+    for (std::size_t source = 0; source < sources; ++source) {
+      std::vector<double> shares(peers);
+      shares[source * peers / sources] = 1;
+      for (std::size_t round = 0; round < partners_.size(); ++round) average(round, shares);
+      squares += std::inner_product(shares.begin(), shares.end(), shares.begin(), 0.0);
+    }
+    return (squares * static_cast<double>(peers) / static_cast<double>(sources)) - 1;
+  }
+
  private:
   // Subtracts the mean, and divides by the norm of the rest, which it returns.
   static double normalize_deviations(std::vector<double>& values) {
@@ -297,8 +313,14 @@ Pairings repair_matchings(const Topology& base, const Topology& resized, const s
   std::vector<PeerId> all(live.size());
   std::iota(all.begin(), all.end(), PeerId{0});
   const Pairings rebuilt = pairings_among(resized, all, base.period());
-  const double attainable = rebuilt.spectral_gap();
   Pairings kept = pairings_among(base, live, base.period());
+  if (resized.properties().reaches_all) {
+    constexpr double kToleratedVariance = 0.3;
+    if (kept.remaining_variance() <= kToleratedVariance) return kept;
+    kept.pair_resting_peers(resized.period());
+    return kept.remaining_variance() <= kToleratedVariance ? kept : rebuilt;
+  }
+  const double attainable = rebuilt.spectral_gap();
   if (kept.spectral_gap() >= attainable / 2) return kept;
   kept.pair_resting_peers(resized.period());
   return kept.spectral_gap() >= attainable / 4 ? kept : rebuilt;

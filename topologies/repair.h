@@ -24,7 +24,8 @@
 // 2. Those, with further pairs of peers that would rest in the same round.
 // 3. The graph built anew for the live peers. Only this one drops edges between live peers.
 //
-// The result is connected, and no peer has more than one partner per round.
+// The result is connected, and no peer has more than one partner per round. If the schedule has
+// TopologyProperties::reaches_all, then mixing well enough means that one period nearly averages.
 //
 // While all spare ranks are absent, the graph without them is repaired instead of the whole one.
 #pragma once

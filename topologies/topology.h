@@ -51,6 +51,7 @@ struct TopologyProperties {
   std::optional<double> second_modulus;    // second largest |eigenvalue| of P
   std::optional<double> lambda_min;        // smallest eigenvalue of a static symmetric W
   std::optional<std::size_t> exact_after;  // rounds until the product is J
+  bool reaches_all = false;                // a repair must keep P close to J; see repair.h
   std::string source;                      // human-readable derivation of these values
 };
 

@@ -11,6 +11,7 @@
 #include <unordered_map>
 #include <unordered_set>
 
+#include "base/canonical_name.h"
 #include "base/file.h"
 #include "base/nearest.h"
 #include "base/text.h"
@@ -35,7 +36,7 @@ bool is_numeric(std::string_view text) {
 
 // Reads an entry of the list of peers, except `slots`.
 PeerSpec read_peer(const YamlMap& map) {
-  PeerSpec peer{.name = map.text("name", ""),
+  PeerSpec peer{.name = canonical_name(map.text("name", "")),
                 .host = map.text("host", ""),
                 .port = static_cast<std::uint16_t>(map.count("port", 0, {.min = 0, .max = 65535}))};
   // An IPv6 address has several colons.
@@ -80,7 +81,7 @@ class PeerList {
   void add(const YamlValue& item, PeerSpec peer) {
     if (peer.name.empty()) peer.name = default_peer_name(static_cast<PeerId>(members_.size()));
     if (is_numeric(peer.name)) item.fail("a numeric peer name would be confused with a rank; add a letter");
-    if (!names_.insert(peer.name).second)
+    if (!names_.insert(name_key(peer.name)).second)
       item.fail(fmt::format("two peers are named {}; rename one", peer.name));
     if (peer.port != 0 && !peer.host.empty()) {
       const auto [user, is_new] = port_users_.try_emplace({peer.host, peer.port}, peer.name);
@@ -158,14 +159,15 @@ void read_requests(const YamlMap& map, std::uint32_t min_layer, TopologySpec* sp
     spec->allow_disconnected = allow.boolean();
 }
 
-using RanksByName = std::unordered_map<std::string_view, PeerId>;
+using RanksByName = std::unordered_map<std::string, PeerId>;  // by name_key()
 
 // Returns nothing for an unknown name.
 std::optional<PeerId> read_endpoint(const YamlValue& value, const TopologySpec& spec,
                                     const RanksByName& ranks) {
   if (value.is_scalar()) {
-    const std::string text = value.text();
-    if (const auto named = ranks.find(text); named != ranks.end()) return named->second;
+    const std::string text = canonical_name(value.text());
+    if (const auto named = ranks.find(name_key(text)); named != ranks.end() && !is_numeric(text))
+      return named->second;
     if (spec.members.empty() && !text.empty() && std::isalpha(static_cast<unsigned char>(text.front()))) {
       value.fail(fmt::format("unknown peer {}; list the names under `peers`, or use ranks from 0", text));
       return std::nullopt;
@@ -182,7 +184,8 @@ std::optional<PeerId> read_endpoint(const YamlValue& value, const TopologySpec& 
 
 RanksByName ranks_by_name(const TopologySpec& spec) {
   RanksByName ranks;
-  for (const PeerSpec& peer : spec.members) ranks.emplace(peer.name, static_cast<PeerId>(ranks.size()));
+  for (const PeerSpec& peer : spec.members)
+    ranks.emplace(name_key(peer.name), static_cast<PeerId>(ranks.size()));
   return ranks;
 }
 
@@ -194,6 +197,9 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
   const auto items = list.items();
   const RanksByName ranks = ranks_by_name(spec);
   graph->edges.reserve(items.size());
+  std::vector<const YamlValue*> item_of_edge;
+  // The reverse of an edge is no repetition here, because it suggests that `directed` was forgotten.
+  std::set<std::pair<PeerId, PeerId>> unweighted;
   for (const auto& item : items) {
     const auto parts = item.is_list() ? item.items() : std::vector<YamlValue>{};
     if (parts.size() != 2 && parts.size() != 3) {
@@ -205,11 +211,13 @@ void read_edges(const YamlValue& list, const TopologySpec& spec, GraphSpec* grap
     if (!from || !to) return;
     EdgeSpec edge{*from, *to, std::nullopt};
     if (parts.size() == 3) edge.weight = parts[2].number();
+    if (!edge.weight && !unweighted.emplace(*from, *to).second) continue;
     graph->edges.push_back(edge);
+    item_of_edge.push_back(&item);
   }
   if (spec.peers == 0) return;
   if (const auto problem = check_edges(*graph, spec.peers, spec.weights, spec.members))
-    items[problem->index].fail(problem->message);
+    item_of_edge[problem->index]->fail(problem->message);
 }
 
 // Returns the values of the keys 0, 1 and so on.

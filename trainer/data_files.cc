@@ -16,6 +16,7 @@
 #include <type_traits>
 #include <unordered_set>
 
+#include "base/canonical_name.h"
 #include "base/input_limits.h"
 #include "base/table.h"
 #include "base/text_file.h"
@@ -163,8 +164,10 @@ class CsvReader {
   Result<RawDataset> read() {
     raw_.data.name = path_;
     GOSSAMER_TRY_ASSIGN(bool has_row, table_.next(&row_));
+    TableRow comment;  // numpy.savetxt() writes the header as one
+    if (!TableReader(table_.last_comment(), path_, syntax_).next(&comment).value_or(false)) comment = {};
     TableRow header;
-    if (has_row && options_.header && !has_header_in_comment()) {
+    if (has_row && options_.header && !is_header(comment)) {
       if (has_only_values())
         return corrupt(
             path_,
@@ -176,6 +179,11 @@ class CsvReader {
     }
     if (!has_row) return corrupt(path_, "the file contains no samples");
     GOSSAMER_TRY(find_columns(header));
+    if (!header.cells.empty()) {
+      GOSSAMER_TRY(check_label_heading(std::span(header.cells).last(raw_.headings.size())));
+    } else if (comment.cells.size() == columns_) {
+      GOSSAMER_TRY(check_label_heading(comment.cells));
+    }
     while (has_row) {
       GOSSAMER_TRY(add_sample());
       GOSSAMER_TRY_ASSIGN(has_row, table_.next(&row_));
@@ -197,9 +205,8 @@ class CsvReader {
   }
 
   // Whether the first row is a sample, and the header is the comment above it.
-  bool has_header_in_comment() const {
-    TableRow comment;
-    if (!TableReader(table_.last_comment(), path_, syntax_).next(&comment).value_or(false)) return false;
+  bool is_header(const TableRow& comment) const {
+    if (comment.cells.empty()) return false;
     return has_only_values() || (comment.cells.size() == row_.cells.size() && !has_no_numbers(row_.cells) &&
                                  !has_default_headings());
   }
@@ -244,6 +251,23 @@ class CsvReader {
     raw_.data.features = columns_ - index_columns_ - 1;
     label_column_ = options_.label_column == "first" ? index_columns_ : columns_ - 1;
     return {};
+  }
+
+  // `headings` begin after the row index.
+  Result<> check_label_heading(std::span<const std::string_view> headings) const {
+    const auto is_label = [](std::string_view cell) { return boost::iequals(canonical_name(cell), "label"); };
+    const std::size_t selected = label_column_ - index_columns_;
+    if (selected < headings.size() && is_label(headings[selected])) return {};
+    const auto label = std::ranges::find_if(headings, is_label);
+    if (label == headings.end()) return {};
+    const std::size_t column = index_columns_ + static_cast<std::size_t>(label - headings.begin());
+    std::string remedy = fmt::format("make it the {} column", options_.label_column);
+    if (column == index_columns_) remedy = "set label_column: first";
+    if (column == columns_ - 1) remedy = "set label_column: last";
+    return corrupt(path_,
+                   "column {} is called {}, but label_column: {} takes the labels from column {}; {}, or if "
+                   "it is a feature, rename it",
+                   column + 1, quote_cell(*label), options_.label_column, label_column_ + 1, remedy);
   }
 
   // Returns the setting for a separator that the cells of this row still contain.

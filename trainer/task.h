@@ -87,8 +87,9 @@ class Task {
 
   // The rest of the model, which evaluate() uses too. The views are valid as long as the task.
   virtual std::vector<UntrainedTensor> untrained_tensors() { return {}; }
-  // The values of all its F32 buffers. An average of several peers' models averages them too.
-  virtual std::span<float> float_buffers() { return {}; }
+  // The indices of the F32 buffers among those that the averaged model averages if this is its first peer.
+  // See averaged_buffers.h. After a failure, status() has the reason.
+  virtual std::vector<std::size_t> averaged_buffers() { return {}; }
 };
 
 }  // namespace gossamer

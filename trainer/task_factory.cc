@@ -7,6 +7,7 @@
 #include "base/check.h"
 #include "base/input_limits.h"
 #include "base/text.h"
+#include "gossip/algorithms.h"
 #include "trainer/partition.h"
 
 namespace gossamer {
@@ -57,6 +58,7 @@ Result<TaskFactory> TaskFactory::create(const RunConfig& run, std::size_t peers,
     factory.data_ = data.sets();
     factory.torch_data_ = std::make_shared<const TorchData>(std::move(data));
     factory.torch_ = std::move(inputs.torch);
+    factory.mixes_models_ = find_algorithm(run.algorithm)->exchanges == Exchanges::model;
     return factory;
   }
   factory.data_ = inputs.data;
@@ -72,7 +74,7 @@ Result<TaskFactory> TaskFactory::create(const RunConfig& run, std::size_t peers,
 Result<std::unique_ptr<Task>> TaskFactory::make(PeerId peer, DeviceStream* device) const {
   GOSSAMER_CHECK(!device || !(quadratic_ || torch_), "trainer.device does not apply to this task");
   if (quadratic_) return quadratic_->for_peer(peer);
-  if (torch_) return make_torch_task(torch_, torch_data_, peer);
+  if (torch_) return make_torch_task(torch_, torch_data_, peer, mixes_models_);
   return make_task(options_, data_, shards_.at(peer), batch_size_, peer, shards_.size(), seed_, device);
 }
 

@@ -38,6 +38,7 @@ class TaskFactory {
   TaskOptions options_;
   std::size_t batch_size_ = 0;
   std::uint64_t seed_ = 0;
+  bool mixes_models_ = true;
   Split data_;
   std::vector<std::vector<std::uint32_t>> shards_;  // by rank
   std::shared_ptr<TorchPeers> torch_;

@@ -16,14 +16,17 @@ constexpr double kNoResult = std::numeric_limits<double>::quiet_NaN();
 
 class TorchTask final : public Task {
  public:
-  TorchTask(std::shared_ptr<TorchPeers> peers, std::shared_ptr<const TorchData> data, PeerId peer)
-      : peers_(std::move(peers)), data_(std::move(data)), batches_(data_->batches(peer)), peer_(peer) {
+  TorchTask(std::shared_ptr<TorchPeers> peers, std::shared_ptr<const TorchData> data, PeerId peer,
+            bool mixes_models)
+      : peers_(std::move(peers)),
+        data_(std::move(data)),
+        batches_(data_->batches(peer)),
+        peer_(peer),
+        mixes_models_(mixes_models) {
     for (const TorchModel::UntrainedValues& tensor : peers_->model().untrained) {
       if (tensor.kind == UntrainedTensor::Kind::frozen) continue;
-      if (tensor.dtype == "F32") {
-        GOSSAMER_CHECK(buffers_.size() == float_count_ * sizeof(float), "F32 buffers must come first");
-        float_count_ += tensor.bytes.size() / sizeof(float);
-      }
+      GOSSAMER_CHECK(tensor.dtype != "F32" || buffers_.size() % sizeof(float) == 0,
+                     "F32 buffers must come first");
       buffers_.insert(buffers_.end(), tensor.bytes.begin(), tensor.bytes.end());
     }
   }
@@ -96,8 +99,9 @@ class TorchTask final : public Task {
     return tensors;
   }
 
-  std::span<float> float_buffers() override {
-    return {reinterpret_cast<float*>(buffers_.data()), float_count_};
+  std::vector<std::size_t> averaged_buffers() override {
+    if (!mixes_models_ || buffers_.empty()) return {};
+    return peers_->averaged_buffers(buffers_);
   }
 
  private:
@@ -117,8 +121,8 @@ class TorchTask final : public Task {
   std::shared_ptr<const TorchData> data_;
   Batches batches_;
   PeerId peer_;
+  bool mixes_models_;
   std::vector<std::byte> buffers_;
-  std::size_t float_count_ = 0;  // at the start of `buffers_`
   GradientRequest request_;
   bool is_requested_ = false;
   std::optional<EvaluationRequest> evaluation_;  // until it is fetched
@@ -149,9 +153,18 @@ void TorchPeers::complete_evaluations() {
   for (const auto& group : by_count) call([&] { return model_.evaluate(group.second); });
 }
 
+std::vector<std::size_t> TorchPeers::averaged_buffers(std::span<const std::byte> buffers) {
+  std::vector<std::size_t> indices;
+  call([&]() -> Result<> {
+    GOSSAMER_TRY_ASSIGN(indices, model_.averaged_buffers(buffers));
+    return {};
+  });
+  return indices;
+}
+
 std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers,
-                                      std::shared_ptr<const TorchData> data, PeerId peer) {
-  return std::make_unique<TorchTask>(std::move(peers), std::move(data), peer);
+                                      std::shared_ptr<const TorchData> data, PeerId peer, bool mixes_models) {
+  return std::make_unique<TorchTask>(std::move(peers), std::move(data), peer, mixes_models);
 }
 
 }  // namespace gossamer

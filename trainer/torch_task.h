@@ -56,11 +56,13 @@ class TorchModel {
   // Both set the results of all `requests`, which have the same number of samples.
   virtual Result<> compute_gradients(std::span<GradientRequest* const> requests) = 0;
   virtual Result<> evaluate(std::span<EvaluationRequest* const> requests) = 0;
+  // See Task::averaged_buffers().
+  virtual Result<std::vector<std::size_t>> averaged_buffers(std::span<const std::byte> buffers) = 0;
 
   Layout layout;               // the trainable parameters
   std::vector<float> weights;  // their initial values
   // The `buffers` of a request are the bytes of these tensors in this order, without the frozen parameters.
-  // Those of type F32 must precede the others.
+  // Those of type F32 must come first, and the frozen parameters last.
   std::vector<UntrainedValues> untrained;
   TorchSamples samples;
 };
@@ -91,6 +93,9 @@ class TorchPeers {
   void withdraw(const EvaluationRequest& request) { std::erase(pending_evaluations_, &request); }
   void complete_evaluations();
 
+  // Calls that method of the model.
+  std::vector<std::size_t> averaged_buffers(std::span<const std::byte> buffers);
+
  private:
   void call(const std::function<Result<>()>& work);
 
@@ -101,8 +106,9 @@ class TorchPeers {
   Result<> status_;
 };
 
-// Creates the task of one peer. It does not support a StepObserver.
+// Creates the task of one peer. It does not support a StepObserver. Unless the algorithm `mixes_models`, the
+// result of a run has the first peer's buffers, as under DDP.
 std::unique_ptr<Task> make_torch_task(std::shared_ptr<TorchPeers> peers,
-                                      std::shared_ptr<const TorchData> data, PeerId peer);
+                                      std::shared_ptr<const TorchData> data, PeerId peer, bool mixes_models);
 
 }  // namespace gossamer

@@ -12,7 +12,9 @@
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/group/data_plane/config_fields.h"
+#include "runtime/worker/averaging/evaluator.h"
 #include "topologies/topology_spec.h"
+#include "trainer/averaged_buffers.h"
 #include "trainer/loop_rules.h"
 #include "trainer/trainer_state.pb.h"
 
@@ -117,6 +119,7 @@ Result<> TrainingPeer::run(SessionOptions options, const Join& join) {
       .choose_output_dir = setup_.choose_out,
       .synchronous_checkpoints = setup_.synchronous_checkpoints,
       .caller_rejoins = true};
+  worker.consensus_observer = setup_.consensus_observer;
   GOSSAMER_TRY_ASSIGN(worker_, Worker::create(run_, std::move(worker), clock_, log_));
   // With another split, training samples would leak into the test set.
   GOSSAMER_TRY(worker_->job().declare({{"the checksum of the dataset and its train/test split", data}}));
@@ -230,6 +233,12 @@ Result<> TrainingPeer::load_buffers(const StateDict& state) {
   return {};
 }
 
+// With priority scheduling, the update of a step is still open at the next boundary.
+Result<std::uint64_t> TrainingPeer::saved_bytes() {
+  GOSSAMER_TRY(update_model());
+  return TrainingState::saved_bytes();
+}
+
 Result<StateDict> TrainingPeer::save(bool with_parameters) {
   saved_ = {};
   const StateWriter archive(saved_);
@@ -297,10 +306,11 @@ Result<> TrainingPeer::between_steps() {
 
 Result<> TrainingPeer::train() {
   final_evaluation_.reset();
-  update_.emplace(*worker_, statistics_, task().layout(),
-                  ClippingOptions{.clips_sent_gradients_locally = true});
+  step_.emplace(update_host_.emplace(*worker_), statistics_, task().layout(), *trainer_, *optimizer_,
+                stream_);
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
+  GOSSAMER_TRY(log_initial_evaluation());
   const Balancer& balancer = worker_->progress().balancer();
   while (!is_done()) {
     worker_->begin_step();
@@ -396,6 +406,15 @@ Result<> TrainingPeer::log_evaluation() {
   return {};
 }
 
+// Values that are logged during an evaluation keep their step.
+Result<> TrainingPeer::log_initial_evaluation() {
+  if (worker_->progress().step() > 0 || run_.report.evaluate_every_epochs == 0) return {};
+  GOSSAMER_TRY(worker_->evaluator().begin(Attendance::alone));
+  const Result<> status = log_evaluation();
+  GOSSAMER_TRY(worker_->evaluator().end(/*wait=*/false));
+  return status;
+}
+
 Result<> TrainingPeer::record() {
   if (evaluation_due()) GOSSAMER_TRY(log_evaluation());
   return worker_->record(trainer_->learning_rate());
@@ -420,17 +439,6 @@ Result<TensorSource> TrainingPeer::tensors(std::span<const float> model, ModelKi
   return source;
 }
 
-// Gives the task the buffers of the final model. Those that are not F32, such as counters, have no useful
-// mean.
-Result<> TrainingPeer::combine_buffers() {
-  const std::span<float> values = task().float_buffers();
-  if (values.empty()) return {};
-  Group& group = worker_->session().group();
-  if (const std::optional<PeerId> server = group.server())
-    return group.broadcast(std::as_writable_bytes(values), *server);
-  return average(values);
-}
-
 // The final model reuses the gradient buffer.
 Result<> TrainingPeer::finish() {
   const auto model_of = [this](ModelKind kind) {
@@ -452,7 +460,9 @@ Result<> TrainingPeer::finish() {
     if (is_local) final_evaluation_ = evaluation;
     return evaluation;
   };
-  options.combine_buffers = [this](std::optional<PeerId>) { return combine_buffers(); };
+  options.combine_buffers = [this](std::optional<PeerId> source) {
+    return average_buffers(worker_->session(), source, task());
+  };
   options.tensors = [&](ModelKind kind) { return tensors(model_of(kind), kind); };
   GOSSAMER_TRY(worker_->finish(options));
   return {};
@@ -462,43 +472,11 @@ const std::string& TrainingPeer::speedup_estimate() const {
   return worker_->reporter().advisor().final_speedup_estimate();
 }
 
-void TrainingPeer::scale_optimizer() {
-  if (run_.trainer.optimizer.name != "adamw") return;
-  const Multipliers used =
-      update_->scale({.second_moment = kAdamBeta2, .epsilon = kAdamEpsilon, .adam = true});
-  optimizer_->set_lr_scale(used.lr_scale, used.second_moment);
-}
-
-ParameterGroup TrainingPeer::describe_optimizer(double lr) const {
-  const OptimizerOptions& options = run_.trainer.optimizer;
-  if (options.name != "adamw")
-    return {.momentum = static_cast<float>(options.momentum), .nesterov = options.nesterov, .lr = lr};
-  return {.momentum = static_cast<float>(kAdamBeta1),
-          .decay = static_cast<float>(lr * options.weight_decay),
-          .lr = lr};
-}
-
-Result<> TrainingPeer::clip_gradient() {
-  const double max_norm = run_.trainer.optimizer.clip;
-  if (max_norm > 0) GOSSAMER_TRY(update_->clip(stream_, trainer_->gradient(), max_norm));
-  return {};
-}
-
 Result<> TrainingPeer::reduce_and_apply_gradient(double lr) {
-  const bool clips_after_reduction = update_->rule().batch().clips_after_reduction();
-  if (!clips_after_reduction) GOSSAMER_TRY(clip_gradient());
+  GOSSAMER_TRY(step_->measure_gradient());
+  GOSSAMER_TRY(step_->clip_own_gradient());
   GOSSAMER_TRY(worker_->session().gradient(vector(trainer_->gradient()), lr));
-  if (clips_after_reduction) GOSSAMER_TRY(clip_gradient());
-
-  scale_optimizer();
-  const ParameterGroup group = describe_optimizer(lr);
-  optimizer_->set_momentum_split(update_->momentum_split(group.momentum));
-  GOSSAMER_TRY(update_->begin(group));
-  if (pending_buckets_ > 0)
-    trainer_->defer_update();
-  else
-    trainer_->apply_gradient();
-  return {};
+  return step_->update(/*defers=*/pending_buckets_ > 0);
 }
 
 // With priority_scheduling, waits for the exchange of the next pending bucket.
@@ -528,7 +506,7 @@ Result<> TrainingPeer::wait_pending_buckets() {
 // Sends each bucket as soon as its gradient is ready.
 Result<> TrainingPeer::compute_bucketed() {
   // An algorithm that exchanges models has the optimizer run during the backward pass.
-  if (!worker_->session().exchanges_gradients()) scale_optimizer();
+  if (!worker_->session().exchanges_gradients()) step_->scale_optimizer();
   const double lr = trainer_->learning_rate();
   const std::span<const Bucket> buckets = worker_->session().layerwise().buckets();
   std::size_t ready = 0;
@@ -563,16 +541,14 @@ Result<> TrainingPeer::update_and_exchange(Duration compute_time) {
   if (bucketed && run_.priority_scheduling)
     pending_buckets_ = worker_->session().layerwise().buckets().size();
   if (!moved) GOSSAMER_TRY(reduce_and_apply_gradient(lr));
-  GOSSAMER_TRY(update_->observe(stream_, trainer_->gradient()));
-  GOSSAMER_TRY(update_->share_moments(stream_, optimizer_->second_moments()));
-  GOSSAMER_TRY(update_->end());
+  GOSSAMER_TRY(step_->end());
   StepOptions options{.compute_time = compute_time, .record = [this] { return record_or_defer(); }};
   options.after_exchange = [&]() -> Result<> {
     if (trainer_->model().data() != initial_model_.span().data())
       initial_model_ = {};  // free the buffer if the trainer no longer uses it
     if (moved) trainer_->finish_step();
     GOSSAMER_TRY(adapt_local_steps());
-    update_->report();
+    step_->report();
     return worker_->optimizer_average_due() ? average_optimizer_state() : Result<>();
   };
   return worker_->step(lr, last_loss_, options);

@@ -13,8 +13,9 @@
 #include "gossip/update/update_statistics.h"
 #include "kernels/buffer.h"
 #include "runtime/config/run_config.h"
-#include "runtime/worker/update/vector_update.h"
+#include "runtime/worker/update/worker_update_host.h"
 #include "runtime/worker/worker.h"
+#include "trainer/local_step.h"
 #include "trainer/tasks.h"
 #include "trainer/trainer.h"
 
@@ -64,6 +65,7 @@ struct TrainingSetup {
   std::unique_ptr<StepThrottle> throttle;
   // Lets the throttle's time pass between requesting a gradient and fetching it. Only for virtual time.
   bool defers_gradients = false;
+  ConsensusObserver* consensus_observer = nullptr;  // as in WorkerOptions
   std::function<std::unique_ptr<Optimizer>(std::unique_ptr<Optimizer>)> wrap_optimizer;  // optional
 };
 
@@ -102,6 +104,7 @@ class TrainingPeer final : private TrainingState {
   Result<std::vector<StateMagnitude>> measure() override;
   UpdateStatistics* update_statistics() override { return &statistics_; }
   Result<StateDict> save(bool with_parameters) override;
+  Result<std::uint64_t> saved_bytes() override;
   void release() override { saved_ = {}; }
   bool can_save() const override { return trainer_->can_save() && pending_buckets_ == 0; }
   Result<> load(const StateDict& state, StateSource source) override;
@@ -120,9 +123,6 @@ class TrainingPeer final : private TrainingState {
   bool is_done();
   Result<> between_steps();
   bool interrupted();
-  void scale_optimizer();
-  ParameterGroup describe_optimizer(double lr) const;
-  Result<> clip_gradient();
   Result<> reduce_and_apply_gradient(double lr);
   void compute_batches();
   Result<> compute_bucketed();
@@ -135,10 +135,10 @@ class TrainingPeer final : private TrainingState {
 
   bool evaluation_due() const;
   Result<> log_evaluation();
+  Result<> log_initial_evaluation();
   Result<> record();
   Result<> record_or_defer();
   Result<TensorSource> tensors(std::span<const float> model, ModelKind kind);
-  Result<> combine_buffers();
   Result<> finish();
 
   const RunConfig& run_;
@@ -153,7 +153,8 @@ class TrainingPeer final : private TrainingState {
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
   UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
-  std::optional<VectorUpdate> update_;  // set while training
+  std::optional<WorkerUpdateHost> update_host_;
+  std::optional<LocalStep> step_;  // set while training
   std::unique_ptr<Trainer> trainer_;
   std::unique_ptr<Worker> worker_;
   Writer saved_;  // backs the result of save()

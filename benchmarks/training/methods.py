@@ -74,7 +74,8 @@ def _loop(
 
     def step(batch: list[Tensor], lr: float) -> None:
         for optimizer in rank.optimizers:
-            optimizer.param_groups[0]["lr"] = lr
+            for group in optimizer.param_groups:
+                group["lr"] = lr
             optimizer.zero_grad()
         loss = rank.loss(wrapper or rank.model, *batch)
         if balanced:
@@ -89,8 +90,8 @@ def _loop(
 
 
 def _use_diloco_betas(rank: Rank) -> None:
-    group = rank.optimizers[0].param_groups[0]
-    group["betas"] = DILOCO_BETA1, group["betas"][1]
+    for group in rank.optimizers[0].param_groups:
+        group["betas"] = DILOCO_BETA1, group["betas"][1]
 
 
 def _outer_warmup(rank: Rank, interval: int) -> int:
@@ -326,7 +327,10 @@ METHODS = {
     "default": _ours("default", {}, exact_start=True),
     "balance": _ours("default with balance", {"balance": "auto"}, exact_start=True),
     "fragments": _ours("4 fragments", {"synchronization.fragments": 4}, exact_start=True),
+    "blocking": _ours("default, blocking", {"overlap": "none"}, exact_start=True),
+    "delayed": _ours("default, delayed", {"overlap": "delayed"}, exact_start=True),
     "8-bit": _ours("8-bit models", {"compression": "dither8"}, exact_start=True),
+    "d-psgd": _ours("D-PSGD", {"algorithm": "d-psgd", "preset": "tuned"}, exact_start=True),
     "choco-sgd": _ours("CHOCO-SGD", {"algorithm": "choco-sgd", "preset": "tuned"}, exact_start=True),
     "ad-psgd": _ours("AD-PSGD", {"algorithm": "ad-psgd", "preset": "tuned"}, exact_start=True),
     "diloco": _ours("DiLoCo", {"algorithm": "diloco"}, tuned=True, period=DILOCO_PERIOD),

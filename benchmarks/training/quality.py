@@ -6,12 +6,13 @@ The results do not depend on timing.
 import functools
 import gc
 import importlib
+import itertools
 import math
 import os
 import statistics
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 import torch
@@ -19,7 +20,8 @@ from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 import gossamer
-from benchmarks.workloads import WORKLOADS, Workload, lr_factor
+from benchmarks.scaling_workloads import SCALING_WORKLOADS
+from benchmarks.workloads import WORKLOADS, Workload
 
 from .cache import Cache
 from .methods import METHODS, Rank
@@ -69,17 +71,36 @@ CASES = {
     "skewed-sgd": Case("skewed_sgd", 5, 600, 0.1),
     "skewed-adamw": Case("skewed_adamw", 5, 600, 0.01),
     "cnn": Case("cnn", 4, 400, 0.2),
+    "source-gpt": Case("source_gpt", 32, 600, 0.02),
+    "source-muon": Case("source_muon", 32, 600, 0.02),
+    "fashion-cnn": Case("fashion_cnn", 32, 600, 0.1),
 }
 
 
 @functools.cache
 def load(name: str) -> Workload:
-    return WORKLOADS[name]()
+    return (WORKLOADS | SCALING_WORKLOADS)[name]()
+
+
+@functools.lru_cache(maxsize=1)  # the simulated peers share it
+def _order_of_samples(case: Case, seed: int) -> Tensor:
+    """Returns the indices of the total batch of each step."""
+    workload, generator = load(case.workload), torch.Generator().manual_seed(seed)
+    size, needed = len(workload.training[0]), case.steps * workload.total_batch
+    if not workload.reads_once:
+        return torch.randint(size, (needed,), generator=generator).view(case.steps, -1)
+    if needed > size:
+        raise ValueError(f"the text suffices for {size // workload.total_batch} steps; install more packages")
+    return torch.randperm(size, generator=generator)[:needed].view(case.steps, -1)
 
 
 def batches(case: Case, seed: int, rank: int, ranks: int) -> Iterator[list[Tensor]]:
     """Yields a rank's batches without end. Together, any number of ranks draw the same samples."""
     workload, generator = load(case.workload), torch.Generator().manual_seed(seed)
+    if workload.total_batch:
+        # Only an asynchronous rank that is faster than the others begins again.
+        for indices in itertools.cycle(_order_of_samples(case, seed)):
+            yield [tensor[indices[rank::ranks]] for tensor in workload.training]
     size, shape = len(workload.training[0]), (case.peers, workload.batch_size)
     starts = torch.zeros(case.peers, 1, dtype=torch.long)
     if workload.sharded:
@@ -127,15 +148,20 @@ class _Run:
         else:
             optimizers = workload.make_optimizers(model)
             rank = Rank(
-                model, optimizers, workload.loss, steps, self.settings, workload.max_norm, workload.batch_size
+                model, optimizers, self.loss, steps, self.settings, workload.max_norm, workload.batch_size
             )
             stream = batches(self.case, self.seed, int(os.environ["RANK"]), self.ranks)
             with self.method.start(rank) as loop:
                 if loop.balanced:
                     stream = balanced_batches(self.case, self.seed, loop.balanced)
                 for index in loop.steps(steps):
-                    loop.step(next(stream), self.lr * lr_factor(index, steps, workload.warmup))
+                    loop.step(next(stream), self.lr * workload.lr_factor(index, steps))
         return parameters_to_vector(_weights(model)).detach()
+
+    def loss(self, model: nn.Module, *batch: Tensor) -> Tensor:
+        """Gives all samples the same weight, even if the ranks cannot divide the total batch evenly."""
+        loss, total = self.workload.loss(model, *batch), self.workload.total_batch
+        return loss * (len(batch[0]) * self.ranks / total) if total and total % self.ranks else loss
 
     def run_trainer(self, model: nn.Module) -> None:
         from transformers import Trainer, TrainingArguments
@@ -256,5 +282,7 @@ class QualityBenchmark:
         return Quality(lr, [self.result(method, case, lr, seed + 1) for seed in range(seeds)])
 
     def result(self, method: str, case: Case, lr: float, seed: int) -> Result:
+        if method == "ddp" and case.workload in SCALING_WORKLOADS:
+            case = replace(case, peers=1)  # all numbers of peers share this run
         key = [case.workload, case.peers, case.steps, lr, seed]
         return Result(*self.cache.get(method, key, lambda settings: train(method, case, lr, seed, settings)))

@@ -1,4 +1,4 @@
-# The default: 25 steps of all-reduce, then one-bit gossip that overlaps with the next step.
+# The default: 25 steps of all-reduce, then one-bit gossip.
 algorithm: auto
 topology: {peers: 8}
 trainer:

@@ -7,6 +7,7 @@
 #include "base/check.h"
 #include "base/random.h"
 #include "gossip/collectives/difference_format.h"
+#include "gossip/collectives/slice_plan.h"
 #include "kernels/compressor.h"
 #include "kernels/convert.h"
 #include "kernels/vector.h"
@@ -14,23 +15,12 @@
 namespace gossamer {
 namespace {
 
-// Each slice costs a GPU a launch and an event, so slices are as large as the payloads of the largest models.
-constexpr std::size_t kSliceBytesMax = std::size_t{8} << 20;
 constexpr Duration kRequestAfter = std::chrono::milliseconds(10);
 constexpr Duration kRequestAfterMax = std::chrono::seconds(1);
 
 // The phases of a slice in a tree.
 constexpr Phase kTreeSumPhase = 0;
 constexpr Phase kTreeMeanPhase = 1;
-
-// Returns the number of blocks in which a ring reduces `size` elements. Larger models have larger payloads,
-// and need larger blocks to fill them. The actual payload size must not be used here, because the blocks
-// determine the order of summation, and the result must not depend on the buffers.
-std::size_t count_blocks(std::size_t size, std::size_t members) {
-  constexpr std::size_t kBlocksMax = 16;
-  const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 15, 1 << 22);
-  return std::clamp<std::size_t>(size / (members * segment), 1, kBlocksMax);
-}
 
 template <class T>
 std::span<T> elements(const SendBuffer& buffer, std::size_t count) {
@@ -87,6 +77,15 @@ std::vector<PeerId> PipelinedAllReduce::neighbours(PeerId self, const View& view
   auto [all, above] = links_of(view, members, position, has_ring(view, members, task.shares_hosts));
   for (const PeerId peer : above) all.push_back(peer);
   return all;
+}
+
+// Larger models have larger payloads, and need larger blocks to fill them. The actual payload size must not
+// be used here, because the blocks determine the order of summation, and the result must not depend on the
+// buffers.
+std::size_t PipelinedAllReduce::count_blocks(std::size_t size, std::size_t members) {
+  constexpr std::size_t kBlocksMax = 16;
+  const std::size_t segment = std::clamp<std::size_t>(size / 64, 1 << 15, 1 << 22);
+  return std::clamp<std::size_t>(size / (members * segment), 1, kBlocksMax);
 }
 
 bool PipelinedAllReduce::has_blocks(std::size_t size, std::size_t peers, bool shares_hosts) {
@@ -163,20 +162,13 @@ void PipelinedAllReduce::choose_payload_size(bool ring) {
 
 // Takes and returns upper bounds on the units of a slice.
 std::size_t PipelinedAllReduce::plan_ring(std::size_t slice_max) {
-  const auto divide_up = [](std::size_t a, std::size_t b) {
-    return (a + b - 1) / std::max<std::size_t>(b, 1);
-  };
   blocks_ = task_.in_blocks ? count_blocks(task_.vector.size(), members_) : 1;
-  const std::size_t segment = divide_up(units(), blocks_ * members_);
-  const std::size_t stripes = blocks_ * divide_up(segment, slice_max);
-  // A slice moves on after half a round trip, whereas its credit takes a whole one. A little more than half a
-  // window of stripes at a time therefore fills the window, and more would only occupy send buffers.
-  const std::size_t groups = divide_up(stripes, std::max<std::size_t>(2, channels_.window() * 9 / 16));
-  pipeline_depth_ = groups == 0 ? 1 : divide_up(stripes, groups);
-  stripes_ = groups * pipeline_depth_;
+  const RingSlices ring = RingSlices::plan(units(), members_, blocks_, slice_max, channels_.window());
+  pipeline_depth_ = ring.depth;
+  stripes_ = ring.stripes;
   messages_ = stripes_ * ring_phases();
   flows_.push_back({&PipelinedAllReduce::ring_hop, 2 * (messages_ + pipeline_depth_ - 1)});
-  return std::min(segment, slice_max);
+  return std::min(ring.largest_segment(), slice_max);
 }
 
 // The stripes circle the ring in groups of pipeline_depth_, starting with the last one. A member sends one
@@ -193,18 +185,9 @@ std::size_t PipelinedAllReduce::stripe_of(std::uint64_t message) const {
 
 // Returns the slice of `stripe` that this member sends in `phase`.
 PipelinedAllReduce::Slice PipelinedAllReduce::ring_slice(std::size_t stripe, std::size_t phase) const {
-  const std::size_t block = ((stripe + 1) * blocks_ - 1) / stripes_;
-  const std::size_t first_stripe = stripes_ * block / blocks_;
-  const std::size_t stripes_in_block = stripes_ * (block + 1) / blocks_ - first_stripe;
-  const std::size_t stripe_in_block = stripe - first_stripe;
-
-  // The segment alone determines the order of summation, which therefore does not depend on the payload size.
-  const std::size_t segments = blocks_ * members_;
-  const std::size_t segment = block * members_ + (position_ + 2 * members_ - phase) % members_;
-  const std::size_t segment_begin = units() * segment / segments;
-  const std::size_t segment_size = units() * (segment + 1) / segments - segment_begin;
-  return slice_of_units(segment_begin + segment_size * stripe_in_block / stripes_in_block,
-                        segment_begin + segment_size * (stripe_in_block + 1) / stripes_in_block);
+  const RingSlices ring{.units = units(), .members = members_, .blocks = blocks_, .stripes = stripes_};
+  const auto [begin, end] = ring.slice(stripe, position_, phase);
+  return slice_of_units(begin, end);
 }
 
 // Even hops send a slice of the local values, which is needed only in phase 0. Odd hops process a received
@@ -240,12 +223,9 @@ PipelinedAllReduce::Hop PipelinedAllReduce::ring_hop(std::uint64_t index) const 
   return hop;
 }
 
-// The levels of the tree work at the same time only if there are more slices than levels. Returns the units
-// of the largest slice.
+// Returns the units of the largest slice.
 std::size_t PipelinedAllReduce::plan_tree(std::size_t slice_max) {
-  constexpr std::size_t kSlices = 64;
-  constexpr std::size_t kSliceMin = 8192;
-  const std::size_t slice = std::min(slice_max, std::max(kSliceMin / unit_size(), units() / kSlices));
+  const std::size_t slice = largest_tree_slice(units(), unit_size(), slice_max);
   stripes_ = (units() + slice - 1) / slice;
   messages_ = stripes_;
   pipeline_depth_ = 1;

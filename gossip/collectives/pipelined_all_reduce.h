@@ -80,6 +80,8 @@ class PipelinedAllReduce {
   // The peers with which `self` exchanges slices among the members of `view`.
   static std::vector<PeerId> neighbours(PeerId self, const View& view, const AverageTask& task);
 
+  // The number of blocks in which a ring reduces a gradient of `size` elements.
+  static std::size_t count_blocks(std::size_t size, std::size_t members);
   // Whether the end of a vector of `size` elements can be averaged before its beginning exists.
   static bool has_blocks(std::size_t size, std::size_t peers, bool shares_hosts);
 

@@ -13,7 +13,7 @@ inline constexpr AlgorithmOption kHops{.name = "hops",
                                            "schedule; traffic and latency are proportional to it",
                                        .type = AlgorithmOption::Type::integer,
                                        .default_value = 1,
-                                       .range = {.min = 1, .max = 8}};
+                                       .range = {.min = 1, .max = 16}};
 
 inline std::uint32_t hops_of(const MixerSetup& setup) {
   return static_cast<std::uint32_t>(kHops.integer(setup));

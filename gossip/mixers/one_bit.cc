@@ -15,8 +15,8 @@
 // each other, the errors of the payloads would drive the models apart.
 //
 // With EngineSetup::lends_snapshots, a round needs no fp32 temporary: it keeps only the payloads of its hops,
-// and the last hop applies them all in one pass (SignRound). Otherwise each hop updates an fp32 vector, which
-// also works in place and with other codecs.
+// and the last hop applies them all in one pass (SignRound), to the snapshot or to the model itself.
+// Otherwise each hop updates an fp32 vector, which also works with other codecs.
 //
 // A fault can let only one end complete an exchange. Each payload therefore says how many exchanges its
 // reference has seen. If the ends disagree, they skip the exchange and start the edge again.
@@ -338,7 +338,11 @@ class OneBitGossip final : public Mixer {
   Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                    std::span<float> vector) override {
     GOSSAMER_TRY_ASSIGN(const std::vector<SignMix> exchanges, accept(stream, info, arrivals));
-    GOSSAMER_TRY(mix_hop(stream, info, exchanges, {}, vector));
+    if (info.lent_snapshot)
+      GOSSAMER_TRY(hold_hop(stream, info, exchanges));
+    else
+      GOSSAMER_TRY(mix_hop(stream, info, exchanges, {}, vector));
+    if (is_last_hop(info, hop_)) drop_payloads();
     return next_hop(info);
   }
 
@@ -446,7 +450,9 @@ class OneBitGossip final : public Mixer {
     return disagreement >= kReadyDisagreement;
   }
 
-  SignRound held_round(const RoundInfo& info) const { return {*info.lent_snapshot, held_, hop_}; }
+  SignRound held_round(const RoundInfo& info) const {
+    return {*info.lent_snapshot, held_, hop_, info.lent_in_place};
+  }
 
   // With a lent snapshot: keeps this hop's payloads. The round's last hop applies all that were kept.
   Result<> hold_hop(Stream& stream, const RoundInfo& info, std::span<const SignMix> exchanges) {

@@ -29,6 +29,52 @@ double sketch_power(std::span<const double> sketch) {
   return std::inner_product(sketch.begin(), sketch.end(), sketch.begin(), 0.);
 }
 
+// Like std::lround(), but a loop over it can be vectorized.
+char nearest_multiple(double value) {
+  constexpr double kJustBelowHalf = 0.49999999999999994;
+  return static_cast<char>(static_cast<int>(value + std::copysign(kJustBelowHalf, value)));
+}
+
+// The rounding error of 8 bits is far below the sampling error of the sketch.
+void encode_sketch(std::span<const double> sketch, wire::BatchSum& to) {
+  double largest = 0;
+  for (const double element : sketch) largest = std::max(largest, std::abs(element));
+  const double unit = largest / kSketchLevels;
+  to.set_sketch_unit(unit);
+  std::string& multiples = *to.mutable_sketch();
+  multiples.assign(sketch.size(), '\0');
+  if (unit > 0 && std::isfinite(unit))
+    std::ranges::transform(sketch, multiples.data(),
+                           [unit](double element) { return nearest_multiple(element / unit); });
+}
+
+bool is_finite_sum(const wire::BatchSum& sum) {
+  const double max_element = sum.sketch_unit() * (kSketchLevels + 1);
+  return std::isfinite(sum.value() + sum.level() +
+                       max_element * max_element * static_cast<double>(sum.sketch().size()));
+}
+
+// Whether both are valid sums of the same gradient's norm.
+bool are_matching_norms(const wire::BatchSum& first, const wire::BatchSum& second) {
+  const auto is_norm = [](const wire::BatchSum& sum) {
+    return sum.sketch().size() == BatchStatistics::kSketchSize && is_finite_sum(sum);
+  };
+  return first.name() == second.name() && first.age() == second.age() && is_norm(first) && is_norm(second);
+}
+
+// Has the result of Sum::add(). REQUIRES: are_matching_norms().
+void add_norm(const wire::BatchSum& term, wire::BatchSum& sum) {
+  std::array<double, BatchStatistics::kSketchSize> sketch;
+  std::ranges::transform(sum.sketch(), term.sketch(), sketch.begin(),
+                         [unit = sum.sketch_unit(), term_unit = term.sketch_unit()](char own, char other) {
+                           return unit * static_cast<std::int8_t>(own) +
+                                  term_unit * static_cast<std::int8_t>(other);
+                         });
+  encode_sketch(sketch, sum);
+  sum.set_value(sum.value() + term.value());
+  sum.set_peers(sum.peers() + term.peers());
+}
+
 double median_of_last(std::span<const double> values, std::size_t count) {
   values = values.last(std::min(count, values.size()));
   std::vector<double> sorted(values.begin(), values.end());
@@ -92,29 +138,21 @@ void BatchStatistics::Sum::add(const Sum& other) {
   for (std::size_t i = 0; i < other.sketch.size(); ++i) sketch[i] += other.sketch[i];
 }
 
-// The rounding error of 8 bits is far below the sampling error of the sketch.
 void BatchStatistics::Sum::encode(wire::BatchSum& to) const {
-  double unit = 0;
-  for (const double element : sketch) unit = std::max(unit, std::abs(element) / kSketchLevels);
-  std::string multiples(sketch.size(), '\0');
-  if (unit > 0) {
-    for (std::size_t i = 0; i < sketch.size(); ++i)
-      multiples[i] = static_cast<char>(std::lround(sketch[i] / unit));
-  }
+  encode_sketch(sketch, to);
   to.set_value(value);
   to.set_peers(peers);
-  to.set_sketch(std::move(multiples));
-  to.set_sketch_unit(unit);
   to.set_subset(subset);
   to.set_level(level);
 }
 
 std::optional<BatchStatistics::Sum> BatchStatistics::Sum::decode(const wire::BatchSum& from) {
   Sum sum{.value = from.value(), .peers = from.peers(), .subset = from.subset(), .level = from.level()};
-  sum.sketch.reserve(from.sketch().size());
-  for (const char multiple : from.sketch())
-    sum.sketch.push_back(from.sketch_unit() * static_cast<std::int8_t>(multiple));
-  if (!std::isfinite(sum.value + sum.level + sketch_power(sum.sketch))) return std::nullopt;
+  if (!is_finite_sum(from)) return std::nullopt;
+  const double unit = from.sketch_unit();
+  sum.sketch.resize(from.sketch().size());
+  std::ranges::transform(from.sketch(), sum.sketch.begin(),
+                         [unit](char multiple) { return unit * static_cast<std::int8_t>(multiple); });
   return sum;
 }
 
@@ -347,6 +385,13 @@ BatchStatistics::Message BatchStatistics::decode(std::string_view bytes) {
 std::string BatchStatistics::add(std::string_view first, std::string_view second) {
   if (first.empty()) return std::string(second);
   if (second.empty()) return std::string(first);
+  // The peers have usually made the same clipping calls, whose sums then need no Message.
+  auto sums = parse_message<wire::BatchSums>(first);
+  const auto terms = parse_message<wire::BatchSums>(second);
+  if (sums && terms && std::ranges::equal(sums->sums(), terms->sums(), are_matching_norms)) {
+    for (int i = 0; i < sums->sums_size(); ++i) add_norm(terms->sums(i), *sums->mutable_sums(i));
+    return sums->SerializeAsString();
+  }
   Message message = decode(first);
   for (const auto& [key, sum] : decode(second)) message[key].add(sum);
   return encode(message);

@@ -29,5 +29,7 @@ void append_bf16(std::span<const float> values, std::string& to);
 // Fills `values` from the start of `from`, and removes those bytes. Values that are not finite become zeros.
 // REQUIRES: there are enough bytes.
 void take_bf16(std::string_view& from, std::span<float> values);
+// Adds encoded values to as many others, with the results of decoding, adding and encoding them.
+void add_bf16(std::string_view terms, std::string& sums);
 
 }  // namespace gossamer

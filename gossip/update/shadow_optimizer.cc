@@ -55,8 +55,27 @@ bool has_consistent_sizes(const wire::GradientSamples& samples) {
   return samples.gradients().size() == bytes && samples.normalized().size() == bytes;
 }
 
+bool have_same_tensors(const wire::GradientSamples& first, const wire::GradientSamples& second) {
+  return has_consistent_sizes(first) && has_consistent_sizes(second) &&
+         std::ranges::equal(first.keys(), second.keys()) &&
+         std::ranges::equal(first.counts(), second.counts());
+}
+
 double bias_correction(double decay, std::uint64_t steps) {
   return 1 - std::pow(decay, static_cast<double>(steps));
+}
+
+// Returns how many times longer than DDP's the memory of Adam's second moment is.
+//
+// The averaged gradients of the warm-up are far smaller than local ones, and the longest memory would keep
+// them for hundreds of steps. A memory is therefore used only once the local steps can fill it. There are few
+// stages, because a compiled optimizer is compiled again for each beta2.
+double memory_factor(double beta2, double peers, std::optional<std::uint64_t> since_warm_up) {
+  if (!since_warm_up) return peers;
+  const double filled = static_cast<double>(*since_warm_up) * (1 - beta2);
+  for (const double factor : {peers, std::sqrt(peers)})
+    if (filled >= factor) return factor;
+  return 1;
 }
 
 // The sampled elements of all tensors together.
@@ -159,7 +178,8 @@ double ShadowOptimizer::mean_ratio(double peers) const {
 
 Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
                                          const Normalization& normalization, std::size_t peers,
-                                         std::uint64_t unobserved, double spike_share) const {
+                                         std::uint64_t unobserved, double spike_share,
+                                         std::optional<std::uint64_t> since_warm_up) const {
   const auto n = static_cast<double>(peers);
   const double beta2 = normalization.second_moment;
   // The mean covers the tensors of all groups, and only a spike or a tensor without a ratio needs it.
@@ -170,7 +190,8 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
   double usual_ratio = 1;
   if (spike_share > 0 || std::ranges::any_of(keys, is_unmeasured)) usual_ratio = mean_ratio(n);
   double usual_beta2 = beta2;
-  if (normalization.adam && !is_stale(keys)) usual_beta2 = 1 - (1 - beta2) / n;
+  if (normalization.adam && !is_stale(keys))
+    usual_beta2 = 1 - ((1 - beta2) / memory_factor(beta2, n, since_warm_up));
   Multipliers result{.second_moment = usual_beta2, .usual_second_moment = usual_beta2};
   if (normalization.adam && spike_share > 0) {
     // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second
@@ -347,6 +368,17 @@ void ShadowOptimizer::publish(std::uint64_t step, bool aligned) {
 std::string ShadowOptimizer::add(std::string_view first, std::string_view second) {
   if (first.empty()) return std::string(second);
   if (second.empty()) return std::string(first);
+  // The peers have usually updated the same tensors, whose samples then need no decoding.
+  auto samples = parse_message<wire::GradientSamples>(first);
+  const auto terms = parse_message<wire::GradientSamples>(second);
+  if (samples && terms && have_same_tensors(*samples, *terms)) {
+    samples->set_peers(samples->peers() + terms->peers());
+    samples->set_is_skewed(samples->is_skewed() || terms->is_skewed());
+    add_bf16(terms->powers(), *samples->mutable_powers());
+    add_bf16(terms->gradients(), *samples->mutable_gradients());
+    add_bf16(terms->normalized(), *samples->mutable_normalized());
+    return samples->SerializeAsString();
+  }
   Message sum = Message::decode(first);
   sum.add(Message::decode(second));
   return sum.encode();

@@ -42,10 +42,10 @@ struct HeldRound {
     return values;
   }
 
-  GOSSAMER_HD void store(const EdgeTile& tile, const LaneValues& values) const {
+  GOSSAMER_HD void store(const EdgeTile& tile, const LaneValues& values, const Store16Bit& rounding) const {
     const SnapshotTensor to = snapshot_of(tile);
     if (!to.is_bf16) return tile.store(values, static_cast<float*>(to.data));
-    const auto code = [&](unsigned e) { return Store16Bit().encode(values.v[e], 0); };
+    const auto code = [&](unsigned e) { return rounding.encode(values.v[e], tile.first + tile.position(e)); };
     LanePairs pairs;
     unrolled<kLanePairs>([&](unsigned j) { pairs.v[j] = low_halves(code(j), code(j + kLanePairs)); });
     tile.store(pairs, static_cast<std::uint16_t*>(to.data));
@@ -307,6 +307,8 @@ struct FinishRound {
 
   EdgeTiles tiles;  // with any of the references
   HeldRound round;
+  bool in_place = false;  // these two are as in SignRound
+  std::uint32_t rounding = 0;
   double* squared_norm = nullptr;
   CodecHeader expected = {};
   Status* status = nullptr;
@@ -349,16 +351,20 @@ struct FinishRound {
   GOSSAMER_HD double finish(Warp& warp, const EdgeTile& tile) const {
     round.prefetch(tiles, tile);
     LaneValues values{};
-    if (round.exchanges[0].hop < round.hop) values = round.load(tile);
+    if (in_place || round.exchanges[0].hop < round.hop) values = round.load(tile);
     double squares = 0;
     for (std::uint32_t first = 0, end = 0; first < round.count; first = end) {
       end = round.end_of_hop(first);
       squares += mix_hop(warp, tile, first, end, values);
-      const bool is_earlier = round.exchanges[first].hop < round.hop;
+      const bool is_earlier = !in_place && round.exchanges[first].hop < round.hop;
       if (is_earlier && (end == round.count || round.exchanges[end].hop == round.hop))
         subtract_values(round.load(tile), values);
     }
-    round.store(tile, values);
+    // With a constant argument, the compiler drops the random bits where they are not needed.
+    if (in_place)
+      round.store(tile, values, {.stochastic = true, .counter = rounding});
+    else
+      round.store(tile, values, {});
     return squares;
   }
 };

@@ -14,11 +14,37 @@
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/coordination/progress/loop_totals.h"
 #include "runtime/group/data_plane/config_fields.h"
+#include "runtime/plan/plan_message.h"
 #include "runtime/plan/planner.h"
 #include "runtime/state/local_model.h"
 #include "runtime/storage/order.h"
 
 namespace gossamer {
+namespace {
+
+// The built-in trainer of earlier releases made no plan, so it saved numbers where `settings` have `auto`.
+SavedSettings as_saved_without_plan(SavedSettings settings, const RunConfig& config) {
+  if (config.external_loop) return settings;
+  if (config.open.exact_steps) settings["exact_steps"] = std::to_string(config.synchronization.exact_steps);
+  if (config.open.fragments && !config.replays_fragments()) settings["synchronization.fragments"] = "1";
+  return settings;
+}
+
+// Whether `saved` belongs to such a job, which otherwise has the same `settings`.
+bool was_saved_without_plan(const Manifest& saved, const SavedSettings& settings, const RunConfig& config) {
+  return find_changed_setting(saved.settings, settings) &&
+         !find_changed_setting(saved.settings, as_saved_without_plan(settings, config));
+}
+
+// Collective. Keeps the restored hops and order, and leaves the exact start and the fragments as configured.
+Result<> close_plan(Planner& planner) {
+  ExchangePlan plan = planner.plan();
+  plan.choices.max_fragments.reset();
+  plan.is_final = true;
+  return planner.adopt(encode_plan(plan));
+}
+
+}  // namespace
 
 Failure missing_checkpoint(const std::string& path) {
   std::set<std::uint64_t> steps;
@@ -67,11 +93,35 @@ Result<std::optional<ResumePoint>> CheckpointLoader::load(const std::string& dir
   return std::move(start.point);
 }
 
+// The job takes its hops from the saved plan, so it also continues a checkpoint that has the other kind.
+std::vector<SavedSettings> CheckpointLoader::other_settings() const {
+  const OverlapFacts::Links links = connection_.session().planner().plan().measured.overlap.links;
+  std::vector<SavedSettings> others;
+  for (const bool blocks : {false, true}) {
+    if (blocks && links == OverlapFacts::Links::closed_ports) break;
+    others.push_back(saver_.describe_settings(blocks));
+    others.push_back(as_saved_without_plan(others.back(), env_.config));
+  }
+  return others;
+}
+
+// Whether the hops must block for this job to have the saved settings, if that depends on them.
+std::optional<bool> CheckpointLoader::saved_hops(const ResumePoint& point) const {
+  const auto matches = [&](bool blocks) {
+    const SavedSettings settings = saver_.describe_settings(blocks);
+    return !find_changed_setting(point.manifest.settings, settings) ||
+           was_saved_without_plan(point.manifest, settings, env_.config);
+  };
+  if (!point.same_config || matches(true) == matches(false)) return std::nullopt;
+  return matches(true);
+}
+
 Result<PreparedStart> CheckpointLoader::prepare(const CheckpointSource& from, StartMode mode) {
   ExchangeSession& session = connection_.session();
   const StartRequest request{.source = from,
                              .mode = mode,
                              .job = saver_.describe_run(),
+                             .other_settings = other_settings(),
                              .exchanges_gradients = session.exchanges_gradients(),
                              // The saved plan is not known yet, but it can only have shortened the start.
                              .exact_steps = env_.config.synchronization.exact_steps,
@@ -146,10 +196,13 @@ Result<> CheckpointLoader::remove_finished_run(const std::string& directory) {
 Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
   GOSSAMER_TRY_ASSIGN(const StateReader archive, StateReader::open(point.file.algorithm()));
   if (point.exact)
-    GOSSAMER_TRY(read_algorithm_state(archive));
+    GOSSAMER_TRY(read_algorithm_state(archive, saved_hops(point)));
   else
     GOSSAMER_TRY(restart_algorithm(point, archive));
-  if (env_.elastic() && !find_changed_setting(point.manifest.settings, saver_.describe_run().settings))
+  const SavedSettings settings = saver_.describe_run().settings;
+  const bool has_no_plan = was_saved_without_plan(point.manifest, settings, env_.config);
+  if (has_no_plan) GOSSAMER_TRY(close_plan(connection_.session().planner()));
+  if (env_.elastic() && (has_no_plan || !find_changed_setting(point.manifest.settings, settings)))
     GOSSAMER_TRY(connection_.session().algorithm_state().load(archive.scope("algorithm")));
   GOSSAMER_TRY(model_.accept_weights_and_state());
 
@@ -164,18 +217,19 @@ Result<> CheckpointLoader::restore_algorithm(const ResumePoint& point) {
 
 // Restores the scales of the weights, the plan, the shares, and any instability that the same algorithm has
 // shown. The caller decides whether the position applies.
-Result<SavedPosition> CheckpointLoader::read_history(const StateReader& from, bool same_algorithm) {
+Result<SavedPosition> CheckpointLoader::read_history(const StateReader& from, bool same_algorithm,
+                                                     std::optional<bool> blocks) {
   GOSSAMER_TRY_ASSIGN(const SavedPosition position, SavedPosition::load(from));
   const StateReader history = from.scope("history");
   GOSSAMER_TRY(connection_.session().model_guard().load_scales(history));
   GOSSAMER_TRY(connection_.session().algorithm_state().load_stability(history, same_algorithm));
-  GOSSAMER_TRY(connection_.session().planner().restore(history));
+  GOSSAMER_TRY(connection_.session().planner().restore(history, blocks));
   GOSSAMER_TRY(progress_.balancer().restore(history));
   return position;
 }
 
-Result<> CheckpointLoader::read_algorithm_state(const StateReader& from) {
-  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, /*same_algorithm=*/true));
+Result<> CheckpointLoader::read_algorithm_state(const StateReader& from, std::optional<bool> blocks) {
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, /*same_algorithm=*/true, blocks));
   if (env_.elastic())
     GOSSAMER_TRY(connection_.session().algorithm_state().reset(model_.slice(), saved.own_step));
   GOSSAMER_TRY(connection_.session().algorithm_state().load(from.scope("algorithm")));
@@ -189,7 +243,7 @@ Result<> CheckpointLoader::read_algorithm_state(const StateReader& from) {
 // Reads only the history, and starts the algorithm afresh from the loaded model.
 Result<> CheckpointLoader::restart_algorithm(const ResumePoint& point, const StateReader& from) {
   const bool same_algorithm = point.manifest.algorithm == saver_.describe_run().algorithm;
-  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm));
+  GOSSAMER_TRY_ASSIGN(const SavedPosition saved, read_history(from, same_algorithm, saved_hops(point)));
   // No state depends on the saved order of the peers, and the machines may have other ranks now.
   GOSSAMER_TRY(connection_.session().planner().start_anew());
   saver_.restore_collectives(life_.steps() > 0 ? saved.collectives : 0);
@@ -251,7 +305,7 @@ Result<> CheckpointLoader::load_algorithm_state(std::span<const std::byte> saved
             "peers {} and {} are loading states of different runs; load the files that were saved together",
             group.rank(), peer));
   }
-  return read_algorithm_state(*archive);
+  return read_algorithm_state(*archive, /*blocks=*/std::nullopt);
 }
 
 void CheckpointLoader::reset_step() {

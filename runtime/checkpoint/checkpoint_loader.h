@@ -59,14 +59,17 @@ class CheckpointLoader {
   void reset_step();
 
  private:
+  std::vector<std::map<std::string, std::string>> other_settings() const;
   Result<PreparedStart> prepare(const CheckpointSource& from, StartMode mode);
   std::uint64_t step_to_resume_at(const ResumePoint& point) const;
   bool has_reached(const CheckpointSource& from, const Manifest& newest) const;
   Result<> load_training_state(const CheckpointSource& from, const ResumePoint& point);
   Result<> take_over_run(const std::string& directory, const StartPlan& plan);
   Result<> remove_finished_run(const std::string& directory);
-  Result<SavedPosition> read_history(const StateReader& from, bool same_algorithm);
-  Result<> read_algorithm_state(const StateReader& from);
+  Result<SavedPosition> read_history(const StateReader& from, bool same_algorithm,
+                                     std::optional<bool> blocks);
+  Result<> read_algorithm_state(const StateReader& from, std::optional<bool> blocks);
+  std::optional<bool> saved_hops(const ResumePoint& point) const;
   Result<> restart_algorithm(const ResumePoint& point, const StateReader& from);
 
   const WorkerEnv env_;

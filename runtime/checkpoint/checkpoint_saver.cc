@@ -7,6 +7,7 @@
 
 #include "runtime/checkpoint/checkpoint_directory.h"
 #include "runtime/checkpoint/run_identity.h"
+#include "runtime/config/defaults.h"
 #include "runtime/coordination/progress/balancer.h"
 #include "runtime/coordination/progress/job_progress.h"
 #include "runtime/group/data_plane/config_fields.h"
@@ -75,12 +76,17 @@ Result<> CheckpointSaver::start_clocks() {
   return coordinator_->start(progress_.step());
 }
 
-Manifest CheckpointSaver::describe_run() const {
+SavedSettings CheckpointSaver::describe_settings(bool blocks) const {
   // Only local rank 0 writes manifests, and slices have different shapes, so use the full layout.
-  std::vector<ConfigField> settings = algorithm_settings(env_.config, options_.full_layout);
+  std::vector<ConfigField> settings =
+      algorithm_settings(with_chosen_hops(env_.config, blocks), options_.full_layout);
   const TrainerOptions& trainer = env_.config.trainer;
   settings.push_back(
       {"batch size", std::to_string(trainer.batch_size * trainer.gradient_accumulation_steps)});
+  return by_name(settings);
+}
+
+Manifest CheckpointSaver::describe_run() const {
   const TopologySpec& graph = env_.config.topology;
   const std::vector<PeerId>& excluded = connection_.group().excluded();
   const DivergenceMonitor& monitor = connection_.session().algorithm_state().stability().monitor();
@@ -94,7 +100,7 @@ Manifest CheckpointSaver::describe_run() const {
           .local_world_size = static_cast<std::uint32_t>(env_.node.size),
           .sharded = env_.node.sharded,
           .elastic = env_.elastic(),
-          .settings = by_name(settings),
+          .settings = describe_settings(connection_.session().planner().plan().choices.blocks == true),
           .description = identity_.job().describe(),
           .job = identity_.job_id(),
           .exact_steps = connection_.session().schedule().exact_steps,

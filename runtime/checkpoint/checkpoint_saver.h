@@ -59,6 +59,8 @@ class CheckpointSaver final : public Protocol {
   void restore_collectives(std::uint64_t count) { collectives_ = count; }
   // Returns the manifest of a checkpoint at the current step, without its files.
   Manifest describe_run() const;
+  // Its Manifest::settings, if the plan `blocks` or not; see with_chosen_hops().
+  std::map<std::string, std::string> describe_settings(bool blocks) const;
 
   // Call when the loop goes on to another step.
   void begin_step();

@@ -357,7 +357,12 @@ class StartPlanner {
 
   bool same_config(const Manifest& saved) const {
     return !only_model() && saved.peers == job_.peers && saved.local_world_size == job_.local_world_size &&
-           !find_changed_setting(saved.settings, job_.settings);
+           has_same_settings(saved);
+  }
+
+  bool has_same_settings(const Manifest& saved) const {
+    const auto matches = [&](const SavedSettings& own) { return !find_changed_setting(saved.settings, own); };
+    return matches(job_.settings) || std::ranges::any_of(request_.other_settings, matches);
   }
 
   // Whether every rank that has saved is there to continue on its own.
@@ -607,7 +612,7 @@ class StartPlanner {
   }
 
   void describe_average(const Manifest& newest, std::size_t count) {
-    if (find_changed_setting(newest.settings, job_.settings))
+    if (!has_same_settings(newest))
       plan_.notes.push_back(
           "the communication settings or batch size differ from the checkpoint; discarding the algorithm "
           "state");

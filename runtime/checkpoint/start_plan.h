@@ -33,7 +33,9 @@ enum class StartMode : std::uint8_t {
 struct StartRequest {
   CheckpointSource source;  // only a job that does not save there may name a single step
   StartMode mode = StartMode::continues;
-  Manifest job;                      // the configuration of this job, as it would appear in a manifest
+  Manifest job;  // the configuration of this job, as it would appear in a manifest
+  // Further values of job.settings that the job can adopt from a checkpoint.
+  std::vector<std::map<std::string, std::string>> other_settings = {};
   bool exchanges_gradients = false;  // the algorithm averages gradients, so all replicas must be identical
   std::uint64_t exact_steps = 0;     // the number of initial steps that use all-reduce
   std::size_t min_peers = 0;         // membership.min_peers

@@ -29,7 +29,8 @@ constexpr std::size_t kSampledRounds = 8;
 // more round trips, which are cheap.
 constexpr std::size_t kLargeChunkBufferBytes = 384 * kBytesPerMib;
 // With more exchanges per round than the default has, their payloads would take too much memory.
-constexpr std::size_t kMaxHeldExchanges = 4;
+constexpr std::size_t kMaxDelayedExchanges = 4;
+constexpr std::size_t kMaxBlockingExchanges = 16;
 
 // With three large chunks, one can be encoded while another is copied to the host and a third is sent. More
 // chunks only add kernel launches, but a very large model needs them to stay within kLargeChunkBufferBytes.
@@ -226,7 +227,8 @@ std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t
   const std::size_t peers = topology_.peer_count();
   const bool wholly_delayed = options_.overlap == Overlap::delayed && options_.mixing.blocking_hops == 0 &&
                               max_open_rounds(options_) == 1;
-  if (!traffic_.borrows_snapshot || !streams_ || !wholly_delayed || wraps_mixer(options_) ||
+  const bool blocks = waits_for_tuned_hops(options_);
+  if (!traffic_.borrows_snapshot || !streams_ || !(wholly_delayed || blocks) || wraps_mixer(options_) ||
       options_.buffer_mib > 0 || peers == 1)
     return std::nullopt;
   LargeChunks large_chunks;
@@ -236,7 +238,8 @@ std::optional<BufferPlan::LargeChunks> BufferPlan::plan_large_chunks(std::size_t
     for (Round hop = 0; hop <= std::min<Round>(topology_.period(), kSampledRounds); ++hop) {
       std::vector<Edge> edges = topology_.at(hop, static_cast<PeerId>(i * peers / sampled_ranks)).in;
       degree = std::max(degree, edges.size());
-      if (degree * traffic_.hops > kMaxHeldExchanges) return std::nullopt;
+      if (degree * traffic_.hops > (blocks ? kMaxBlockingExchanges : kMaxDelayedExchanges))
+        return std::nullopt;
       for (const Edge& edge : edges)
         if (std::ranges::count(previous, edge.peer, &Edge::peer) > 0) large_chunks.repeats_edges = true;
       previous = std::move(edges);
@@ -458,8 +461,12 @@ BufferLimits BufferPlan::emulated_limits(std::size_t payload_bytes, std::size_t 
 }
 
 Result<BufferLimits> BufferPlan::expected_limits() const {
+  return largest_payload().transform([this](std::size_t bytes) { return limits(bytes); });
+}
+
+Result<std::size_t> BufferPlan::largest_payload() const {
   GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(options_));
-  return limits(payload_size(*find_algorithm(options_.algorithm), *codec));
+  return payload_size(*find_algorithm(options_.algorithm), *codec);
 }
 
 Result<std::size_t> BufferPlan::encoded_bytes() const {

@@ -1,8 +1,8 @@
 // Decides how the model is split into chunks, and how many buffers their exchange may use.
 //
 // A peer receives payloads in preallocated buffers, which together should fit into a budget (`buffer_mib`).
-// A model that is too large for it is streamed, a few chunks at a time. docs/guides/large-models.md has
-// measurements.
+// A model that is too large for it is streamed, a few chunks at a time. docs/guides/large-models.md
+// describes the budget.
 //
 //   bucket     consecutive tensors that are exchanged together; the whole model unless overlap is layerwise
 //   chunk      the part of a bucket that is encoded, sent and mixed as one unit
@@ -94,6 +94,8 @@ class BufferPlan {
   // The limits for the payloads that the algorithm declares, if no mixers exist. Errors: those of
   // compose_codec().
   Result<BufferLimits> expected_limits() const;
+  // The bytes of the largest of those payloads.
+  Result<std::size_t> largest_payload() const;
 
   // Estimates the memory use of `rank`, by default the peer with the most senders. Fails if the algorithm or
   // codec is invalid.
@@ -105,7 +107,7 @@ class BufferPlan {
   // Whether the engine mixes the published vector in place; see EngineSetup::trainer_waits.
   bool in_place() const;
   // Whether the model is split into a few large chunks instead of many small ones. This suits a mixer that
-  // reads the engine's copy of the model and keeps only compressed payloads; see
+  // reads the model, or the engine's copy of it, and keeps only compressed payloads; see
   // EngineSetup::lends_snapshots.
   bool has_large_chunks() const { return large_chunks_.has_value(); }
   // Whether the pools are filled at start-up. For a small host model that would only waste descriptors.

@@ -91,11 +91,17 @@ bool damps_updates(const ExchangeOptions& options) {
   if (!options.tuned || options.topology.peers == 1 || options.synchronization.local_steps > 1 ||
       options.overlap == Overlap::layerwise || options.outer.active())
     return false;
-  // The default's hops come close to an exact average, so it needs neither damping nor a copy of the model if
-  // it waits for some or all of them.
+  if (options.overlap == Overlap::none && !options.keeps_first_rule) return true;
+  // A delayed round that waits for its first hops needs neither damping nor a further copy of the model.
   const bool waits = (options.overlap == Overlap::none || options.mixing.blocking_hops > 0) &&
                      max_open_rounds(options) == 1 && options.mixing.order == MixingOrder::adapt_then_combine;
   return !(waits && find_algorithm(options.algorithm)->tuned->adapts_to_peers);
+}
+
+bool waits_for_tuned_hops(const ExchangeOptions& options) {
+  return damps_updates(options) && find_algorithm(options.algorithm)->tuned->adapts_to_peers &&
+         options.overlap == Overlap::none && options.synchronization.mode == Synchronization::sync &&
+         options.mixing.order == MixingOrder::adapt_then_combine;
 }
 
 bool averages_on_ring(const ExchangeOptions& options, std::size_t peers) {

@@ -54,6 +54,8 @@ FragmentSchedule fragment_schedule(const ExchangeOptions& options);
 // Whether the optimizer's updates are damped (gossip/update/damping.h). That needs the model from before each
 // update, which takes a further copy unless the run looks ahead.
 bool damps_updates(const ExchangeOptions& options);
+// Whether each damped step waits for all hops of a preset whose hops depend on the number of peers.
+bool waits_for_tuned_hops(const ExchangeOptions& options);
 
 // Whether an all-reduce uses a ring instead of halving and doubling. A larger ring needs smaller chunks,
 // which would slow down the gossip rounds between the averages of `average_every`.

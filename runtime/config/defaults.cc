@@ -5,6 +5,7 @@
 #include <algorithm>
 #include <bit>
 #include <limits>
+#include <utility>
 
 #include "gossip/algorithms.h"
 #include "gossip/collectives/pipelined_all_reduce.h"
@@ -47,6 +48,8 @@ const DefaultsUpTo& defaults_for(const ExchangeOptions& options) {
 Hops one_bit_hops(const TopologySpec& spec) {
   const auto topology = make_topology(spec);
   if (!topology || spec.peers == 1) return {};
+  if ((*topology)->properties().reaches_all)
+    return {.total = static_cast<std::uint32_t>((*topology)->period()), .blocking = 0};
   constexpr Round kSampledRounds = 8;
   const bool is_regular = (*topology)->properties().degree.has_value();
   const std::size_t sampled_peers = is_regular ? 1 : spec.peers;
@@ -128,6 +131,26 @@ bool prefers_backward_overlap(const ExchangeOptions& options) {
   return supports_backward_overlap(options) && peers > 1 && peers <= kMaxRingPeers;
 }
 
+// Whether the options are those of a tuned preset whose rounds could be blocking as well as delayed.
+bool has_choice_of_hops(const ExchangeOptions& options) {
+  const SynchronizationOptions& schedule = options.synchronization;
+  return options.tuned && find_algorithm(options.algorithm)->tuned->adapts_to_peers &&
+         supports_hops(options) && supports_blocking_hops(options) && schedule.local_steps == 1 &&
+         schedule.fragments == 1 && options.replayed_fragments.empty();
+}
+
+bool has_open_overlap(const GivenKeys& given, const ExchangeOptions& options) {
+  return has_choice_of_hops(options) && options.overlap == Overlap::delayed && !given.overlap &&
+         !given.blocking_hops && !given.lookahead;
+}
+
+// The fragments of other algorithms that wait are planned for the hops with which they start.
+bool has_open_hops(const GivenKeys& given, const ExchangeOptions& options) {
+  const bool waits = options.overlap == Overlap::none && options.algorithm == kDefaultAlgorithm;
+  return has_choice_of_hops(options) && !given.hops && (options.open.overlap || waits) &&
+         options.topology.schedule == preset_graph(*find_algorithm(options.algorithm), options).schedule;
+}
+
 OpenChoices open_choices_of(const GivenKeys& given, const ExchangeOptions& options) {
   // Only an exact start times the computation.
   const bool has_basis = options.synchronization.exact_steps > 0 || !options.replayed_fragments.empty();
@@ -135,7 +158,8 @@ OpenChoices open_choices_of(const GivenKeys& given, const ExchangeOptions& optio
           .exact_steps = !given.exact_steps,
           .exact_dtype = !given.exact_steps && !given.exact_dtype,
           .fragments = !given.fragments && supports_gossip_fragments(options) && has_basis,
-          .peer_order = options.algorithm == kDefaultAlgorithm && !given.graph && !options.outer.active()};
+          .peer_order = options.algorithm == kDefaultAlgorithm && !given.graph && !options.outer.active(),
+          .overlap = has_open_overlap(given, options)};
 }
 
 }  // namespace
@@ -167,7 +191,27 @@ ExchangeOptions resolve(const Settings& settings) {
     options.overlap = Overlap::backward;
 
   options.open = {};
-  if (settings.is_script && options.tuned && has_neighbours) options.open = open_choices_of(given, options);
+  if (options.tuned && has_neighbours) options.open = open_choices_of(given, options);
+  options.open.hops = has_neighbours && has_open_hops(given, options);
+  return options;
+}
+
+ExchangeOptions with_chosen_hops(ExchangeOptions options, bool blocks) {
+  const bool sets_overlap = std::exchange(options.open.overlap, false);
+  const bool sets_hops = std::exchange(options.open.hops, false);
+  if (blocks && sets_overlap) {
+    options.overlap = Overlap::none;
+    options.mixing.blocking_hops = 0;
+    options.mixing.lookahead = false;
+    options.open.fragments = false;
+  }
+  if (!blocks || !sets_hops) return options;
+  std::uint32_t hops = std::bit_width(std::max<std::size_t>(options.topology.regular_peers(), 2) - 1);
+  if (GraphSpec& graph = options.topology.schedule.front(); graph.family == "matchings") {
+    graph.options["reaches_all"] = {1};
+    hops = one_bit_hops(options.topology).total;
+  }
+  options.mixing.options["hops"] = static_cast<double>(hops);
   return options;
 }
 

@@ -29,7 +29,7 @@ struct GivenKeys {
 struct Settings {
   ExchangeOptions options;  // the user's values on top of the algorithm's preset
   GivenKeys given;
-  bool is_script = false;  // a user's program trains, and not the built-in trainer
+  bool is_script = false;  // only a user's program can overlap an exchange with its backward pass
 };
 
 // Returns the options with which the run starts: `settings.options` with a choice for each key that is not
@@ -39,5 +39,9 @@ struct Settings {
 // has read further keys. For options without peers, it chooses only the algorithm, the preset and the graph.
 // The function is pure.
 ExchangeOptions resolve(const Settings& settings);
+
+// Closes the choices of the overlap and the hops that resolve() has left open. If the run `blocks`, each step
+// waits for its hops, and on the preset's own graph takes as many as reach every peer.
+ExchangeOptions with_chosen_hops(ExchangeOptions options, bool blocks);
 
 }  // namespace gossamer

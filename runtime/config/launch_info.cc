@@ -16,6 +16,7 @@
 #include <string_view>
 #include <vector>
 
+#include "base/canonical_name.h"
 #include "base/file_descriptor.h"
 #include "base/interfaces.h"
 #include "base/nearest.h"
@@ -321,7 +322,7 @@ Result<std::size_t> rank_from_text(std::string_view text, std::string_view origi
   std::vector<std::string> names;
   for (const PeerSpec& peer : defaults.members) names.push_back(peer.name);
   if (names.empty()) return reject("is not a non-negative integer, and the topology names no peers");
-  const auto named = std::ranges::find(names, text);
+  const auto named = std::ranges::find(names, name_key(text), name_key);
   if (named == names.end())
     return reject("is neither a number nor the name of a peer in the topology; " + suggestion(text, names));
   if (defaults.processes_per_peer > 1)

@@ -78,8 +78,7 @@ Condition on_gpu(const RunConfig& run) {
 
 bool has_test_file(const DataOptions& data) { return !data.test_file.empty() || !data.test_images.empty(); }
 
-// Adds the value `auto`, which leaves the choice to the run's plan. The loader rejects it in a run without
-// one.
+// Adds the value `auto`, which leaves the choice to the run's plan, as an absent key does.
 OptionValue planned_or(const OptionValue& given, const bool& is_open) {
   return {"auto, or " + given.type,
           [given](const YamlValue& value, const Paths& paths) {
@@ -234,13 +233,16 @@ void add_run(RunConfig& run, Options& options) {
               {"integer", [&seeds](const YamlValue& value, const Paths&) { seeds = Seeds(value.count()); },
                [&seeds] { return fmt::format("{}", seeds.exchange); }},
               "default for all `seeds`; does not affect `topology.seed`");
-  options.add(kCheckpoint, "overlap", choice(run.overlap),
+  options.add(kCheckpoint, "overlap", planned_or(choice(run.overlap), run.open.overlap),
               "overlap of communication and computation. `delayed` applies each result one exchange late; "
               "`layerwise` sends each bucket during the backward pass, as soon as its gradients are ready; "
               "`backward` [does that](../concepts/algorithms.md#overlap-with-the-backward-pass) for any "
               "backward pass, and is "
-              "the default of a script's plain `all-reduce`; `none` makes each step wait for its exchange",
-              {}, "`delayed` with `algorithm: auto` or tuned `d-psgd`, otherwise `none`");
+              "the default of a script's plain `all-reduce`; `none` makes each step wait for its exchange. "
+              "With `algorithm: auto` or tuned `d-psgd`, the plan "
+              "[chooses](../concepts/how-the-default-works.md#blocking-or-delayed-hops) `none` or `delayed`. "
+              "Other runs take `none`",
+              {}, "auto");
   options.add(kCheckpoint, "bucket_mib",
               number_or_auto(run.bucket_mib, {.min = 0, .max = 65536, .exclusive_min = true}),
               "minimum bucket size in MiB. Tensors are not split, there are at most 32 buckets, and all "
@@ -348,7 +350,9 @@ void add_algorithm_options(RunConfig& run, Options& options) {
                                   const auto topology = make_topology(run.topology);
                                   return !topology || own->applies(common_setup(run, **topology));
                                 }});
-      options.add(kCheckpoint, fmt::format("mixing.{}", option.name), algorithm_option(run, option), "",
+      OptionValue value = algorithm_option(run, option);
+      if (option.name == "hops") value = planned_or(value, run.open.hops);
+      options.add(kCheckpoint, fmt::format("mixing.{}", option.name), std::move(value), "",
                   std::move(conditions));
     }
 }
@@ -555,8 +559,8 @@ void add_trainer(RunConfig& run, Options& options) {
               "sqrt(loss / initial loss), using the mean loss of all peers in that interval; 0 disables it",
               built_in);
   options.add(kProcess, "trainer.device", choice(trainer.device, {"cpu", "cuda"}),
-              "training device; with `cuda`, each peer selects a GPU by its local rank (see [tasks and "
-              "data](../reference/configuration.md#the-built-in-trainer))",
+              "training device; with `cuda`, each peer selects a GPU by its local rank (see [the "
+              "built-in trainer](../reference/configuration.md#the-built-in-trainer))",
               {with_data_files(), in_real_runs(run)});
   options.add(kJob, "trainer.start_from", directory(trainer.start_from),
               "checkpoint directory of another run; a run that has no checkpoint of its own begins at step 0 "

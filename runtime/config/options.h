@@ -148,14 +148,16 @@ struct NetworkFacts {
   std::vector<double> uplinks = {};  // measured bytes per second, by rank; 0 or missing if unknown
 };
 
-// What a run may choose for itself on a slow link, because its config leaves it open. resolve() sets
-// these; see runtime/config/defaults.h.
+// What a run may choose for itself, because its config leaves it open. resolve() sets these; see
+// runtime/config/defaults.h.
 struct OpenChoices {
-  bool measures_links = false;  // a program trains with a tuned preset; the others require this
+  bool measures_links = false;  // a program trains with a tuned preset; all but `hops` require this
   bool exact_steps = false;
   bool exact_dtype = false;
   bool fragments = false;
   bool peer_order = false;
+  bool overlap = false;  // `delayed` may become `none`
+  bool hops = false;     // steps that wait may take as many as reach every peer
 };
 
 // An entry of the list in synchronization.fragments: their number from a given round on.
@@ -214,6 +216,9 @@ struct ExchangeOptions {
   // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.
   std::shared_ptr<const Layout> emulated_model;
   OpenChoices open;
+  // Set by a session's planner for a job that was first saved before Adam forgot the exact start and blocking
+  // hops were damped. Its saved state and its further steps depend on that.
+  bool keeps_first_rule = false;
   // If this is not empty, the plan takes its fragments from here instead of from measurements. The first
   // entry is that of round 0.
   std::vector<ReplayedFragments> replayed_fragments;

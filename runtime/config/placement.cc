@@ -7,6 +7,7 @@
 #include <map>
 #include <sstream>
 
+#include "base/canonical_name.h"
 #include "runtime/config/launch_info.h"
 #include "runtime/config/options.h"
 #include "runtime/config/peer_variables.h"
@@ -117,7 +118,8 @@ Result<> check_placement(const ExchangeOptions& run, PeerId rank, const std::str
   if (rank >= peers.size()) return {};
   const PeerSpec& self = peers[rank];
   // A public address is on no interface, so only the user can say that a gateway maps it to this machine.
-  const bool is_named = self.port != 0 && value_of(environment, "GOSSAMER_RANK") == self.name;
+  const bool is_named =
+      self.port != 0 && name_key(value_of(environment, "GOSSAMER_RANK")) == name_key(self.name);
   if (!self.host.empty() && !is_named && peers_on_this_host({&self, 1}, environment).empty())
     return fail(
         Errc::invalid_argument,

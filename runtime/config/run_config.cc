@@ -342,8 +342,8 @@ GivenKeys read_given_keys(const YamlMap& top, const ConfigSources& sources) {
           .preset = has("preset"),
           .graph = sources.graph != nullptr || describes_graph(top),
           .codec = has("compression.codec"),
-          .overlap = has("overlap"),
-          .hops = has("mixing.hops"),
+          .overlap = fixes("overlap"),
+          .hops = fixes("mixing.hops"),
           .blocking_hops = has("mixing.blocking_hops"),
           .lookahead = has("mixing.lookahead"),
           .exact_steps = fixes("exact_steps"),
@@ -444,9 +444,7 @@ void check_automatic_values(const YamlMap& top, const RunConfig& run, Ineffectiv
       continue;
     }
     std::string_view condition = obstacle_to_gossip_fragments(run);
-    if (!run.external_loop)
-      condition = "to a training script, because the built-in trainer makes no plan";
-    else if (!run.tuned)
+    if (!run.tuned)
       condition = "with algorithm: auto or preset: tuned";
     else if (condition.empty())
       condition = "with an exact start, which times the computation";
@@ -714,6 +712,13 @@ Result<ChangedConfig> load_changed(const ConfigSources& sources, const Remedy& c
   return ChangedConfig{std::move(run), std::move(keys)};
 }
 
+// Whether the plan may choose another value for `key`, which has no `auto`. Naming it would close the choice.
+bool follows_plan(const RunConfig& run, std::string_view key) {
+  if (key == "mixing.blocking_hops" || key == "mixing.lookahead") return run.open.overlap;
+  return key == "topology.graph" && run.open.peer_order &&
+         run.topology.schedule == preset_graph(*find_algorithm(run.algorithm), run).schedule;
+}
+
 // Marks all nested keys as known.
 void accept(const YamlValue& value) {
   if (value.is_map())
@@ -834,7 +839,9 @@ Result<> check_values(const OverrideLayer& layer) {
 
 // Anybody may get this text, so it lacks the values of private variables; see peer_variables.h.
 std::string to_yaml(const RunConfig& run) {
-  return yaml_mapping(entries_in_scope(run, OptionScope::process));
+  std::vector<YamlEntry> entries = entries_in_scope(run, OptionScope::process);
+  std::erase_if(entries, [&run](const YamlEntry& entry) { return follows_plan(run, entry.key); });
+  return yaml_mapping(entries);
 }
 
 std::vector<std::string> run_config_keys() {

@@ -65,7 +65,7 @@ Result<double> relay_agenda(const LocalGroup& node, ExchangeSession& session, do
 // that.
 Result<EarlyProposal> plan_initial_broadcast(const LocalGroup& node, ExchangeSession& session, Vector model) {
   Planner& planner = session.planner();
-  if (!planner.needs_proposal()) return EarlyProposal();
+  if (!planner.needs_proposal() || !planner.adapts_to_slow_links()) return EarlyProposal();
   GOSSAMER_TRY_ASSIGN(const bool is_common, node.agree(session.has_common_model(model)));
   const std::string own = is_common ? "" : "differs";
   GOSSAMER_TRY_ASSIGN(const auto slices, node.all_gather(own));

@@ -18,6 +18,7 @@
 #include "runtime/monitoring/metrics/logged_names.h"
 #include "runtime/worker/jobs/script.h"
 #include "runtime/worker/update/vector_update.h"
+#include "runtime/worker/update/worker_update_host.h"
 
 namespace gossamer {
 namespace {
@@ -123,7 +124,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
                   "the checkpoint settings need a directory; set PeerOptions::checkpoint_dir");
     GOSSAMER_TRY(worker.set_nominal_micro_batches(nominal_micro_batches));
     GOSSAMER_TRY(worker.start(*model));
-    update.emplace(worker, *model->update_statistics(), model->layout());
+    update.emplace(update_host.emplace(worker), *model->update_statistics(), model->layout());
     if (!worker.session().group().joining())
       GOSSAMER_TRY(model->combine_buffers(worker.session(), node(), 0));
     GOSSAMER_TRY(worker.accept_model());
@@ -271,6 +272,7 @@ class __attribute__((visibility("hidden"))) Peer::Impl {
   ScriptOptions script_options;
   std::optional<ModelAdapter> model;
   std::optional<GradientReducer> reducer;
+  std::optional<WorkerUpdateHost> update_host;
   std::optional<VectorUpdate> update;
   std::optional<SignalHandler> signals;
   std::unique_ptr<ScriptWorker> script;

@@ -3,9 +3,11 @@ plan_proto = custom_target(input: 'plan.proto', kwargs: compile_proto)
 plan_sources = files(
   'fragment_policy.cc',
   'fragment_tuner.cc',
+  'measuring.cc',
   'plan.cc',
   'plan_message.cc',
   'plan_table.cc',
+  'overlap_policy.cc',
   'planner.cc',
   'share_policy.cc',
   'shares.cc',

@@ -4,6 +4,7 @@
 #include <utility>
 
 #include "runtime/config/composition.h"
+#include "runtime/config/defaults.h"
 #include "topologies/family.h"
 
 namespace gossamer {
@@ -100,7 +101,7 @@ Result<ExchangeTime> estimate_round(const ExchangeOptions& settings, const Topol
 
 }  // namespace
 
-PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured) {
+PlanChoices resolve_for_slow_links(const ExchangeOptions& settings, const Measurements& measured) {
   PlanChoices choices{.max_fragments = choose_max_fragments(settings, measured)};
   if (settings.replays_fragments()) choices.fragments = settings.replayed_fragments.front().count;
   if (!has_slow_link(settings, measured)) return choices;
@@ -117,6 +118,39 @@ PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measure
   return choices;
 }
 
+PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured) {
+  return with_overlap(resolve_for_slow_links(settings, measured), choose_blocking(settings, measured));
+}
+
+PlanChoices with_overlap(PlanChoices choices, std::optional<bool> blocks) {
+  choices.blocks = blocks;
+  if (blocks != true) return choices;
+  choices.fragments = 1;
+  choices.max_fragments.reset();
+  return choices;
+}
+
+std::optional<bool> choose_blocking(const ExchangeOptions& settings, const Measurements& measured) {
+  using Links = OverlapFacts::Links;
+  const OverlapFacts& facts = measured.overlap;
+  if (!settings.open.overlap && !settings.open.hops) return std::nullopt;
+  if (!settings.open.overlap) return facts.links != Links::closed_ports;
+  if (facts.links != Links::probed) return facts.links == Links::one_host;
+  if (facts.times.steps == 0) return std::nullopt;
+  return blocking_is_faster(facts, delayed_step_seconds(settings, measured),
+                            settings.topology.regular_peers());
+}
+
+double delayed_step_seconds(const ExchangeOptions& settings, const Measurements& measured) {
+  const OverlapFacts& facts = measured.overlap;
+  ExchangeOptions delayed = settings;
+  if (settings.open.fragments && has_slow_link(settings, measured))
+    delayed.synchronization.fragments = choose_fragments(settings, facts.delayed, facts.times.shortest);
+  // Some hops of a delayed round may wait too.
+  const double spread = blocking_share(settings) > 0 ? facts.times.spread() : 0;
+  return predict_step_seconds(delayed, facts.delayed, facts.times.typical()) + spread;
+}
+
 std::vector<FragmentChange> replayed_changes(const ExchangeOptions& settings) {
   std::vector<FragmentChange> changes;
   for (const ReplayedFragments& entry : settings.replayed_fragments)
@@ -130,7 +164,9 @@ bool needs_timed_step(const ExchangeOptions& settings, const Measurements& measu
   if (steps.empty()) return true;
   const std::size_t exact_steps = steps.size() - (steps.back().can_gossip ? 1 : 0);
   if (exact_steps >= kMaxStepsForTiming) return false;
-  return !shortens_exact_start(settings, measured);
+  // An inflated time makes blocking hops look cheap, and unlike the fragments, that choice stays.
+  return !shortens_exact_start(settings, measured) ||
+         (settings.open.overlap && choose_blocking(settings, measured) == true);
 }
 
 ExchangeOptions apply_choices(ExchangeOptions settings, const PlanChoices& choices) {
@@ -138,6 +174,8 @@ ExchangeOptions apply_choices(ExchangeOptions settings, const PlanChoices& choic
     settings.synchronization.exact_steps = *choices.exact_steps;
   if (settings.open.exact_dtype && choices.exact_bf16) settings.exact_dtype = "bf16";
   if (settings.open.fragments) settings.synchronization.fragments = choices.fragments;
+  settings.keeps_first_rule = choices.keeps_first_rule;
+  if (choices.blocks) settings = with_chosen_hops(std::move(settings), *choices.blocks);
   if (!choices.order.empty())
     settings.topology.schedule.front().options["order"].assign(choices.order.begin(), choices.order.end());
   return settings;
@@ -159,6 +197,23 @@ Result<NetworkCosts> estimate_costs(const ExchangeOptions& settings, const Topol
   GOSSAMER_TRY_ASSIGN(network.exchange, estimate_round(settings, graph, network, payload_bytes));
   if (!has_slow_link(settings, {.network = network, .steps = {{.seconds = 0}}})) return NetworkCosts();
   return network;
+}
+
+Result<OverlapFacts> estimate_hops(const ExchangeOptions& settings, const std::vector<PeerId>& order,
+                                   const std::vector<ProbedLink>& links, const Layout& sample,
+                                   double elements) {
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(settings));
+  const double payload_bytes =
+      elements / static_cast<double>(sample.size()) * static_cast<double>(codec->capacity(sample));
+  OverlapFacts facts{.links = OverlapFacts::Links::probed};
+  for (const bool blocks : {false, true}) {
+    const ExchangeOptions options = apply_choices(settings, {.order = order, .blocks = blocks});
+    GOSSAMER_TRY_ASSIGN(const auto graph, make_topology(options.topology));
+    GOSSAMER_TRY_ASSIGN(const ExchangeTime time,
+                        estimate_round(options, *graph, {.links = links}, payload_bytes));
+    (blocks ? facts.blocking : facts.delayed) = time;
+  }
+  return facts;
 }
 
 bool exact_step_may_be_expensive(double seconds) {

@@ -21,10 +21,11 @@
 #include "gossip/fragment_schedule.h"
 #include "runtime/config/options.h"
 #include "runtime/group/link_model.h"
+#include "runtime/plan/overlap_policy.h"
 
 namespace gossamer {
 
-// For a smaller model, the probes would send about as much as the plan can save.
+// A smaller model chooses only its hops, because the other choices could save it little.
 inline constexpr double kSmallestPlannedModel = 250'000;  // elements
 // Measuring all pairs takes one turn of a few seconds per peer.
 inline constexpr std::size_t kMaxFullyProbedPeers = 16;
@@ -60,6 +61,7 @@ struct Measurements {
   NetworkCosts network = {};
   std::vector<TimedStep> steps = {};
   bool lacks_peers = false;  // some may join later, on links that nobody has probed
+  OverlapFacts overlap = {};
 };
 
 // The default values leave the settings as they are.
@@ -70,6 +72,9 @@ struct PlanChoices {
   std::uint32_t fragments = 1;     // until the first change
   // If set, the number of fragments follows the run, up to this limit.
   std::optional<std::uint32_t> max_fragments = {};
+  // See with_chosen_hops(). Until it is set, the run keeps the hops of its settings.
+  std::optional<bool> blocks = {};
+  bool keeps_first_rule = false;  // see ExchangeOptions
 
   friend bool operator==(const PlanChoices&, const PlanChoices&) = default;
 };
@@ -82,6 +87,7 @@ struct ExchangePlan {
   std::vector<FragmentChange> changes = {};  // those that have taken effect
 
   bool has_links() const { return !measured.network.links.empty(); }
+  bool has_probes() const { return has_links() || measured.overlap.links == OverlapFacts::Links::probed; }
   bool empty() const { return !has_links() && choices == PlanChoices{}; }
   std::uint32_t latest_fragments() const {
     return changes.empty() ? choices.fragments : changes.back().count;
@@ -98,6 +104,19 @@ struct LinkFacts {
 // Returns the best choices for what is known so far.
 PlanChoices resolve(const ExchangeOptions& settings, const Measurements& measured);
 
+// The same for a run that keeps the hops of its settings.
+PlanChoices resolve_for_slow_links(const ExchangeOptions& settings, const Measurements& measured);
+
+// Whether the steps should wait for their hops. Has no value if the settings leave no choice, or if that
+// needs the time of a step first.
+std::optional<bool> choose_blocking(const ExchangeOptions& settings, const Measurements& measured);
+
+// Returns `choices` with another value for `blocks`. A run that blocks has no fragments.
+PlanChoices with_overlap(PlanChoices choices, std::optional<bool> blocks);
+
+// The seconds per step with delayed hops, and with the fragments that the plan would choose for them.
+double delayed_step_seconds(const ExchangeOptions& settings, const Measurements& measured);
+
 // The changes of the fragments that the settings replay.
 std::vector<FragmentChange> replayed_changes(const ExchangeOptions& settings);
 
@@ -111,6 +130,11 @@ ExchangeOptions apply_choices(ExchangeOptions settings, const PlanChoices& choic
 // elements, and `sample` is a typical part of it. Errors: those of compose_codec().
 Result<NetworkCosts> estimate_costs(const ExchangeOptions& settings, const Topology& graph, bool can_reorder,
                                     std::vector<ProbedLink> links, const Layout& sample, double elements);
+
+// Likewise for both kinds of hops, with the peers in `order`. REQUIRES: `links` is not empty.
+Result<OverlapFacts> estimate_hops(const ExchangeOptions& settings, const std::vector<PeerId>& order,
+                                   const std::vector<ProbedLink>& links, const Layout& sample,
+                                   double elements);
 
 // Whether an exact step with an all-reduce of this length is too expensive for the shortest computation.
 bool exact_step_may_be_expensive(double seconds);

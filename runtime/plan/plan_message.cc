@@ -22,6 +22,33 @@ bool is_valid_count(std::uint32_t fragments) {
   return std::has_single_bit(fragments) && fragments <= FragmentSchedule::kMaxGradualCount;
 }
 
+void write_overlap(const OverlapFacts& facts, wire::PlanMessage::Overlap& to) {
+  to.set_links(static_cast<std::uint32_t>(facts.links));
+  to.set_blocking_transfer(facts.blocking.transfer);
+  to.set_blocking_latency(facts.blocking.latency);
+  to.set_delayed_transfer(facts.delayed.transfer);
+  to.set_delayed_latency(facts.delayed.latency);
+  to.set_steps(facts.times.steps);
+  to.set_shortest(facts.times.shortest);
+  to.set_sum_of_slowest(facts.times.sum_of_slowest);
+  to.set_slowest_of_means(facts.times.slowest_of_means);
+}
+
+std::optional<OverlapFacts> read_overlap(const wire::PlanMessage::Overlap& from) {
+  if (from.links() > static_cast<std::uint32_t>(OverlapFacts::Links::closed_ports)) return std::nullopt;
+  for (const double time :
+       {from.blocking_transfer(), from.blocking_latency(), from.delayed_transfer(), from.delayed_latency(),
+        from.shortest(), from.sum_of_slowest(), from.slowest_of_means()})
+    if (!is_valid_time(time)) return std::nullopt;
+  return OverlapFacts{.links = static_cast<OverlapFacts::Links>(from.links()),
+                      .blocking = {.transfer = from.blocking_transfer(), .latency = from.blocking_latency()},
+                      .delayed = {.transfer = from.delayed_transfer(), .latency = from.delayed_latency()},
+                      .times = {.steps = from.steps(),
+                                .shortest = from.shortest(),
+                                .sum_of_slowest = from.sum_of_slowest(),
+                                .slowest_of_means = from.slowest_of_means()}};
+}
+
 bool is_valid_plan(const ExchangePlan& plan) {
   const NetworkCosts& network = plan.measured.network;
   for (const ProbedLink& link : network.links)
@@ -34,6 +61,7 @@ bool is_valid_plan(const ExchangePlan& plan) {
   if (const auto limit = choices.max_fragments;
       limit && (!is_valid_count(*limit) || *limit < choices.fragments))
     return false;
+  if (choices != with_overlap(choices, choices.blocks)) return false;
   for (const FragmentChange& change : plan.changes)
     if (change.count > choices.max_fragments.value_or(0)) return false;
   return choices.exact_steps.value_or(0) <= kTunedExactSteps && is_valid_count(choices.fragments);
@@ -126,6 +154,8 @@ std::string encode_plan(const ExchangePlan& plan) {
     added.set_can_gossip(step.can_gossip);
   }
   message.set_lacks_peers(plan.measured.lacks_peers);
+  if (plan.measured.overlap.links != OverlapFacts::Links::unknown)
+    write_overlap(plan.measured.overlap, *message.mutable_overlap());
 
   const PlanChoices& choices = plan.choices;
   if (choices.exact_steps) message.set_exact_steps(*choices.exact_steps);
@@ -135,6 +165,8 @@ std::string encode_plan(const ExchangePlan& plan) {
   if (choices.max_fragments) message.set_max_fragments(*choices.max_fragments);
   for (const FragmentChange& change : plan.changes)
     write_change(change, *message.mutable_changes()->add_entries());
+  if (choices.blocks) message.set_blocks(*choices.blocks);
+  message.set_keeps_first_rule(choices.keeps_first_rule);
   message.set_is_final(plan.is_final);
   return message.SerializeAsString();
 }
@@ -154,6 +186,9 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   for (const wire::PlanMessage::Step& step : message->steps())
     plan.measured.steps.push_back({step.earlier_steps(), step.seconds(), step.can_gossip()});
   plan.measured.lacks_peers = message->lacks_peers();
+  const std::optional<OverlapFacts> overlap = read_overlap(message->overlap());
+  if (!overlap) return fail(Errc::corrupt, kMalformed);
+  plan.measured.overlap = *overlap;
 
   PlanChoices& choices = plan.choices;
   if (message->has_exact_steps()) choices.exact_steps = message->exact_steps();
@@ -161,6 +196,8 @@ Result<ExchangePlan> decode_plan(std::string_view bytes) {
   choices.order.assign(message->order().begin(), message->order().end());
   if (message->has_fragments()) choices.fragments = message->fragments();
   if (message->has_max_fragments()) choices.max_fragments = message->max_fragments();
+  if (message->has_blocks()) choices.blocks = message->blocks();
+  choices.keeps_first_rule = message->keeps_first_rule();
   auto changes = read_changes(message->changes());
   if (!changes) return fail(Errc::corrupt, kMalformed);
   plan.changes = std::move(*changes);

@@ -42,8 +42,11 @@ class PlanRows {
         {"compression", std::string(name(used_.compression.codec)),
          origin(used_.compression.codec == preset_.compression.codec)},
         {"topology", std::string(graph.name()), topology_reason()},
-        {"exact_steps", std::to_string(used_.synchronization.exact_steps), exact_steps_reason()},
-        {"fragments", std::to_string(used_.synchronization.fragments), fragments_reason()}};
+        {"exact_steps", std::to_string(used_.synchronization.exact_steps), exact_steps_reason()}};
+    if (settings_.tuned && find_algorithm(settings_.algorithm)->tuned->adapts_to_peers)
+      rows.push_back(
+          {"overlap", awaits_overlap() ? "auto" : std::string(name(used_.overlap)), overlap_reason()});
+    rows.push_back({"fragments", std::to_string(used_.synchronization.fragments), fragments_reason()});
     if (!plan_.changes.empty()) {
       const FragmentChange& last = plan_.changes.back();
       rows.back().value = std::to_string(last.count);
@@ -57,7 +60,7 @@ class PlanRows {
         {"slowest link",
          fmt::format("{}{:.4g} Mbit/s", slowest.is_lower_bound ? "at least " : "", slowest.throughput * 8e-6),
          fmt::format("from {} to {}", label(slowest.from), label(slowest.to))});
-    if (compute_) rows.push_back(step_row());
+    if (compute_ && !blocks()) rows.push_back(step_row());
     return rows;
   }
 
@@ -67,14 +70,53 @@ class PlanRows {
     std::string text = fmt::format("exact_steps: {}", schedule.exact_steps);
     if (used_.exact_dtype == "bf16" && schedule.exact_steps > 0) text += ", exact_dtype: bf16";
     text += fmt::format(", synchronization: {{fragments: {}}}", explicit_fragments());
+    if (settings_.open.overlap && !awaits_overlap())
+      text += fmt::format(", overlap: {}", name(used_.overlap));
+    if (blocks() && settings_.open.hops) text += fmt::format(", mixing: {{hops: {}}}", hops());
     const std::vector<PeerId>& order = plan_.choices.order;
-    if (!settings_.open.peer_order && order.empty()) return text;
+    const bool reaches_all = with_chosen_hops(settings_, blocks()).topology != settings_.topology;
+    if (!settings_.open.peer_order && order.empty() && !reaches_all) return text;
     text += ", topology: {family: matchings";
+    if (reaches_all) text += ", reaches_all: true";
     if (!order.empty()) text += fmt::format(", order: [{}]", fmt::join(order, ", "));
     return text + "}";
   }
 
  private:
+  bool blocks() const { return plan_.choices.blocks == true; }
+  bool awaits_overlap() const { return settings_.open.overlap && !plan_.choices.blocks; }
+  double hops() const { return std::get<double>(used_.mixing.options.at("hops")); }
+
+  std::string overlap_reason() const {
+    using Links = OverlapFacts::Links;
+    const OverlapFacts& facts = plan_.measured.overlap;
+    const std::string waits =
+        fmt::format("each step waits for {} blocking hop{}", hops(), hops() == 1 ? "" : "s");
+    if (!settings_.open.overlap)
+      return used_.overlap == Overlap::none ? fmt::format("{}; {}", kReasonConfigured, waits)
+                                            : kReasonConfigured;
+    if (awaits_overlap())
+      return "chosen when this job ends an exact start; without one, the hops are delayed";
+    if (plan_.choices.blocks != resolved_.blocks) return kReasonResumed;
+    switch (facts.links) {
+      case Links::unknown: return "too few steps of an exact start have been timed";
+      case Links::other_rounds: return "the script has changed the graph or the local steps";
+      case Links::one_host: return "all peers are on one host, so " + waits;
+      case Links::absent_peers: return "absent peers may join on slow links";
+      case Links::closed_ports: return "some peers cannot connect to each other";
+      case Links::probed: break;
+    }
+    constexpr double kNoticeableSpread = 0.01;
+    std::string text = fmt::format("a blocking step takes {:.3g} s", blocking_step_seconds(facts));
+    if (facts.times.spread() > kNoticeableSpread * facts.times.typical())
+      text += fmt::format(", of which it waits {:.3g} s for slower peers", facts.times.spread());
+    return text +
+           fmt::format(
+               "\na delayed one takes {:.3g} s, but the same loss then needs about {:.0f} % more steps",
+               delayed_step_seconds(settings_, plan_.measured),
+               100 * steps_lost_to_delay(settings_.topology.regular_peers()));
+  }
+
   std::string explicit_fragments() const {
     if (settings_.replays_fragments()) return to_yaml(settings_.replayed_fragments);
     const std::uint32_t first = used_.synchronization.fragments;
@@ -117,6 +159,7 @@ class PlanRows {
   std::string fragments_reason() const {
     const FragmentSchedule schedule = fragment_schedule(used_);
     if (!settings_.open.fragments || settings_.replays_fragments()) return kReasonConfigured;
+    if (blocks()) return "each step waits for the whole model";
     if (plan_.has_links() && !plan_.is_final) return "chosen when this job ends an exact start";
     if (schedule.count != resolved_.fragments) return kReasonResumed;
     if (schedule.count == 1) return "more would save little time";
@@ -177,7 +220,8 @@ std::string explain_fallback(const ExchangeOptions& options) {
   return "one-bit gossip does not apply, because " + options.fallback_reason;
 }
 
-std::optional<std::string> describe_default(const ExchangeOptions& options) {
+std::optional<std::string> describe_default(const ExchangeOptions& settings) {
+  const ExchangeOptions options = with_chosen_hops(settings, /*blocks=*/!settings.open.overlap);
   const bool has_outer_optimizer = find_algorithm(options.algorithm)->own_outer_optimizer;
   if (options.topology.peers == 1 || !(options.tuned || has_outer_optimizer)) return std::nullopt;
   const auto topology = make_topology(options.topology);
@@ -200,7 +244,9 @@ std::optional<std::string> describe_default(const ExchangeOptions& options) {
     lines.push_back(fmt::format("exact start: all-reduce until step {}{}", steps,
                                 options.open.exact_steps ? ", unless the link is slow" : ""));
   lines.push_back(fmt::format("topology: {}, compression: {}, overlap: {}", (*topology)->name(),
-                              name(options.compression.codec), name(options.overlap)));
+                              name(options.compression.codec),
+                              settings.open.overlap ? "auto" : name(options.overlap)));
+  if (settings.open.overlap) return fmt::format("{}", fmt::join(lines, "\n"));  // the plan names the hops
   if (find_algorithm(options.algorithm)->find_option("hops"))
     lines.back() += fmt::format(", mixing.hops: {}", flow.hops);
   if (options.mixing.blocking_hops > 0)

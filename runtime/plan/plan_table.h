@@ -25,7 +25,7 @@ std::string explain_fallback(const ExchangeOptions& options);
 
 // Describes the settings in a few lines if the algorithm has its own outer optimizer, or if they come from a
 // tuned preset. The first line names the algorithm.
-std::optional<std::string> describe_default(const ExchangeOptions& options);
+std::optional<std::string> describe_default(const ExchangeOptions& settings);
 
 // Says why the run has made `change`.
 std::string explain_change(const FragmentChange& change);

@@ -4,6 +4,7 @@
 #include <cmath>
 #include <iterator>
 #include <limits>
+#include <numeric>
 #include <set>
 #include <thread>
 #include <utility>
@@ -11,41 +12,21 @@
 #include "gossip/view_schedule.h"
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/defaults.h"
 #include "runtime/group/data_plane/stability.h"
 #include "runtime/group/link_probe.h"
 #include "runtime/group/topology_updater.h"
 #include "runtime/plan/agenda/agenda_driver.h"
 #include "runtime/plan/fragment_tuner.h"
+#include "runtime/plan/measuring.h"
 #include "runtime/plan/plan_message.h"
 
 namespace gossamer {
 namespace {
 
 constexpr const char* kPlanningCall = "the planning of the run";
-
-// The partners of `self` in at most four turns, whose links connect all peers. They are its neighbours in the
-// default graph, so a fast network needs no additional connections.
-Result<std::vector<PeerId>> first_probe_partners(PeerId self, std::size_t peers) {
-  GOSSAMER_TRY_ASSIGN(const auto graph, make_topology(family_spec("matchings", peers)));
-  std::vector<PeerId> partners;
-  for (Round round = 0; round < graph->period(); ++round) {
-    const std::vector<Edge> edges = graph->at(round, self).out;
-    partners.push_back(edges.empty() ? self : edges.front().peer);
-  }
-  return partners;
-}
-
-// The turns of a round-robin tournament, in which `self` rests instead of measuring a `probed` peer again.
-std::vector<PeerId> remaining_probe_partners(PeerId self, std::size_t peers,
-                                             const std::vector<PeerId>& probed) {
-  std::vector<PeerId> partners;
-  for (std::size_t sum = 0; sum < peers; ++sum) {
-    const auto other = static_cast<PeerId>((sum + peers - self) % peers);
-    const bool is_known = std::ranges::count(probed, other) > 0;
-    partners.push_back(is_known ? self : other);
-  }
-  return partners;
-}
+// A checkpoint without this record is that of a job with ExchangeOptions::keeps_first_rule.
+constexpr const char* kRuleRecord = "knows_second_rule";
 
 // Whether the links form a path between any two of the `peers`. REQUIRES: `peers` is not empty.
 bool connect_all(const std::vector<ProbedLink>& links, const std::set<PeerId>& peers) {
@@ -73,6 +54,7 @@ constexpr double kFastestProbedThroughput = 400e6;
 void forget_unfinished_timing(ExchangePlan& plan) {
   if (plan.is_final) return;
   plan.measured.steps.clear();
+  if (!plan.choices.blocks) plan.measured.overlap.times = {};
   plan.choices.exact_steps.reset();
   plan.choices.exact_bf16 = false;
 }
@@ -87,7 +69,8 @@ void restart_ramp(ExchangePlan& plan) {
 
 Planner::Planner(SessionOptions& options, const SessionEnv& env, const Layout& layout,
                  const SessionPosition& position, DataPlane& data, PeerTracker& peers, CallChecker& calls,
-                 WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda)
+                 WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda,
+                 std::function<Result<>(bool)> rebuild)
     : settings_(options.exchange),
       options_(options),
       env_(env),
@@ -99,7 +82,8 @@ Planner::Planner(SessionOptions& options, const SessionEnv& env, const Layout& l
       wait_(wait),
       collectives_(collectives),
       topology_(topology),
-      agenda_(agenda) {}
+      agenda_(agenda),
+      rebuild_(std::move(rebuild)) {}
 
 Planner::~Planner() = default;
 
@@ -107,7 +91,7 @@ double Planner::model_size() const {
   return static_cast<double>(std::max(options_.model_size, layout_.size())) * env_.size_multiplier;
 }
 
-bool Planner::is_enabled() const {
+bool Planner::adapts_to_slow_links() const {
   if (settings_.replays_fragments()) return true;
   return options_.exchange.open.measures_links && model_size() >= kSmallestPlannedModel;
 }
@@ -118,7 +102,8 @@ void Planner::attach(PlannedLoop loop) {
 }
 
 bool Planner::needs_proposal() const {
-  return is_enabled() && !peers_.roster().started && !options_.former_run;
+  const bool has_choice = adapts_to_slow_links() || settings_.open.overlap || settings_.open.hops;
+  return has_choice && !peers_.roster().started && !options_.former_run;
 }
 
 Result<> Planner::connected() {
@@ -173,24 +158,22 @@ Result<bool> Planner::connect_members(const std::vector<ProbedLink>& links) {
 
 // The graph of peers that cannot all reach each other has already been adapted to that.
 bool Planner::can_reorder() const {
-  const ExchangeOptions& exchange = options_.exchange;
   const bool has_default_graph =
-      exchange.topology.schedule == family_spec("matchings", peers_.size()).schedule &&
+      settings_.topology.schedule == family_spec("matchings", peers_.size()).schedule &&
       topology_.saved().empty();
-  return has_default_graph && !exchange.outer.active() && data_.separated().empty();
+  return has_default_graph && !settings_.outer.active() && data_.separated().empty();
 }
 
 Result<NetworkCosts> Planner::costs_of(std::vector<ProbedLink> links, bool reorders) const {
-  const Layout& sample = settings_.emulated_model ? *settings_.emulated_model : layout_;
   if (data_.separated().empty())
-    return estimate_costs(settings_, data_.topology(), reorders, std::move(links), sample, model_size());
+    return estimate_costs(settings_, data_.topology(), reorders, std::move(links), sample(), model_size());
   // The members of the current view could differ between the peers, which must all get the same costs.
   View view{.incarnations = std::vector<Incarnation>(peers_.size()), .broken = data_.separated()};
   for (const ProbedLink& link : links)
     if (link.from < peers_.size()) view.incarnations[link.from] = 1;
   for (const auto& [first, second] : view.broken) view.incarnations[first] = view.incarnations[second] = 1;
   const EffectiveGraph graph(data_.topology(), data_.traits(), view);
-  return estimate_costs(settings_, graph.get(), /*can_reorder=*/false, std::move(links), sample,
+  return estimate_costs(settings_, graph.get(), /*can_reorder=*/false, std::move(links), sample(),
                         model_size());
 }
 
@@ -204,40 +187,68 @@ std::shared_ptr<const Topology> Planner::graph() {
   if (std::exchange(graph_view_, peers_.view()) == peers_.view()) return graph_;
   // With fixed membership, the data plane has already adapted its topology to the closed ports.
   const View view = peers_.elastic() ? peers_.elastic()->view() : View::first(peers_.size());
-  if (view.number == 0 && plan_.choices.order.empty() && data_.separated().empty() && !graph_) return nullptr;
+  const bool has_planned_graph =
+      !plan_.choices.order.empty() || options_.exchange.topology != settings_.topology;
+  if (view.number == 0 && !has_planned_graph && data_.separated().empty() && !graph_) return nullptr;
   const auto graph = std::make_shared<const EffectiveGraph>(data_.topology(), data_.traits(), view);
   graph_ = std::shared_ptr<const Topology>(graph, &graph->get());
   return graph_;
 }
 
+// What the rendezvous says about the links. It is `probed` if only probes can tell.
+OverlapFacts::Links Planner::unprobed_links() const {
+  using Links = OverlapFacts::Links;
+  if (!data_.separated().empty()) return Links::closed_ports;
+  const Links links = links_before_probes(settings_, spans_hosts_ || env_.simulates_hosts);
+  if (links != Links::one_host) return links;
+  const auto regular = std::span(peers_.roster().peers).first(settings_.topology.regular_peers());
+  return std::ranges::all_of(regular, &Roster::Entry::alive) ? links : Links::absent_peers;
+}
+
 Result<std::string> Planner::propose() {
-  if (!spans_hosts_ && !env_.may_have_slow_links) return encode_plan({.choices = resolve(settings_, {})});
+  GOSSAMER_TRY_ASSIGN(const Measurements measured, measure());
+  return encode_plan({.measured = measured, .choices = resolve(settings_, measured)});
+}
+
+Result<Measurements> Planner::measure() {
+  Measurements measured{.overlap = {.links = unprobed_links()}};
+  const bool probes_for_hops = measured.overlap.links == OverlapFacts::Links::probed;
+  const bool probes_for_rest = adapts_to_slow_links() && (spans_hosts_ || env_.may_have_slow_links);
+  if (!probes_for_hops && !probes_for_rest) return measured;
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
   std::vector<ProbedLink> links;
-  GOSSAMER_TRY_ASSIGN(const auto partners, first_probe_partners(peers_.rank(), peers_.size()));
+  GOSSAMER_TRY_ASSIGN(const auto graph, first_probe_graph(peers_.size()));
+  const std::vector<PeerId> partners = first_probe_partners(peers_.rank(), *graph);
   GOSSAMER_TRY(probe(partners, links));
   const std::vector<PeerId> remaining = remaining_probe_partners(peers_.rank(), peers_.size(), partners);
   GOSSAMER_TRY_ASSIGN(const bool are_connected, connect_members(links));
   if (!are_connected) GOSSAMER_TRY(probe(remaining, links));
   std::set<PeerId> senders;
   for (const ProbedLink& link : links) senders.insert(link.from);
-  ExchangePlan plan;
-  GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(links, /*reorders=*/false));
-  if (plan.has_links()) {
+  if (probes_for_rest) {
+    GOSSAMER_TRY_ASSIGN(measured.network, costs_of(links, /*reorders=*/false));
+  }
+  if (!measured.network.links.empty()) {
     // The rendezvous does not notice if only some peers have named the default graph, so they have to agree.
     GOSSAMER_TRY_ASSIGN(const bool any_objects,
                         collectives_.any(!settings_.open.peer_order || !can_reorder()));
     if (are_connected && peers_.size() <= kMaxFullyProbedPeers) GOSSAMER_TRY(probe(remaining, links));
-    GOSSAMER_TRY_ASSIGN(plan.measured.network, costs_of(std::move(links), !any_objects));
+    GOSSAMER_TRY_ASSIGN(measured.network, costs_of(links, !any_objects));
   }
   GOSSAMER_TRY(wait_.for_delivery());
   data_.reset_traffic();  // statistics cover only the traffic of training
 
   // Only the links that all peers have gathered give them the same answer.
-  plan.measured.lacks_peers = peers_.is_elastic() && senders.size() < peers_.size();
-  plan.choices = resolve(settings_, plan.measured);
-  return encode_plan(plan);
+  const bool lacks_peers = peers_.is_elastic() && senders.size() < peers_.size();
+  measured.lacks_peers = probes_for_rest && lacks_peers;
+  if (probes_for_hops && lacks_peers) {
+    measured.overlap.links = OverlapFacts::Links::absent_peers;
+  } else if (probes_for_hops) {
+    GOSSAMER_TRY_ASSIGN(measured.overlap,
+                        estimate_hops(settings_, measured.network.best_order, links, sample(), model_size()));
+  }
+  return measured;
 }
 
 Result<> Planner::order_collectives(std::string_view proposal) {
@@ -253,7 +264,7 @@ void Planner::order_collectives(const NetworkCosts& network) {
 
 Result<> Planner::adopt(std::string_view proposal) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(proposal));
-  if (plan.empty() && plan_.empty()) return {};
+  if (plan.empty() && !plan.has_probes() && plan_.empty()) return {};
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
   const bool rebuilds = needs_new_mixers(plan.choices);
@@ -275,8 +286,17 @@ Result<> Planner::install(ExchangePlan plan) {
   return {};
 }
 
+bool Planner::changes_hops(const PlanChoices& choices) const {
+  const bool blocks = choices.blocks.value_or(false);
+  if (blocks != plan_.choices.blocks.value_or(false) && (settings_.open.overlap || settings_.open.hops))
+    return true;
+  return choices.keeps_first_rule != plan_.choices.keeps_first_rule &&
+         damps_updates(apply_choices(settings_, choices)) != damps_updates(options_.exchange);
+}
+
 bool Planner::needs_new_mixers(const PlanChoices& choices) const {
-  return choices.order != plan_.choices.order || choices.max_fragments != plan_.choices.max_fragments ||
+  return changes_hops(choices) || choices.order != plan_.choices.order ||
+         choices.max_fragments != plan_.choices.max_fragments ||
          (settings_.open.fragments && choices.fragments != plan_.choices.fragments);
 }
 
@@ -289,8 +309,11 @@ Result<> Planner::apply(ExchangePlan plan) {
   }
   GOSSAMER_TRY(check_plan(settings_, plan));
   const bool rebuilds = needs_new_mixers(plan.choices);
+  const bool has_other_hops = changes_hops(plan.choices);
   const ExchangeOptions planned = apply_choices(settings_, plan.choices);
-  if (plan.choices.order != plan_.choices.order) {
+  const TopologySpec unordered = with_chosen_hops(settings_, plan.choices.blocks.value_or(false)).topology;
+  const bool has_other_graph = unordered != options_.exchange.topology && topology_.saved().empty();
+  if (plan.choices.order != plan_.choices.order || has_other_graph) {
     GOSSAMER_TRY_ASSIGN(std::shared_ptr<const Topology> graph, make_topology(planned.topology));
     GOSSAMER_TRY(topology_.set_initial(std::move(graph)));
     graph_view_.reset();
@@ -300,8 +323,13 @@ Result<> Planner::apply(ExchangePlan plan) {
   LinkFacts links = link_facts(settings_, plan_.measured, peers_.size());
   order_collectives(plan_.measured.network);
   ExchangeOptions& exchange = options_.exchange;
-  exchange.network.slow_link = links.has_slow_link;
+  exchange.network.slow_link = links.has_slow_link || settings_.network.slow_link;
   exchange.network.uplinks = std::move(links.uplinks);
+  exchange.topology = unordered;
+  exchange.overlap = planned.overlap;
+  exchange.mixing = planned.mixing;
+  exchange.open = planned.open;
+  exchange.keeps_first_rule = planned.keeps_first_rule;
   exchange.exact_dtype = planned.exact_dtype;
   exchange.synchronization = planned.synchronization;
   if (plan_.choices.max_fragments) {
@@ -315,7 +343,8 @@ Result<> Planner::apply(ExchangePlan plan) {
     decided_.clear();
   }
   exchange.fragment_history = history_;
-  if (rebuilds) return data_.rebuild_mixers();
+  if (plan_.choices.blocks) data_.hold_memory(0);
+  if (rebuilds) return rebuild_(has_other_hops);
   return {};
 }
 
@@ -370,6 +399,10 @@ void Planner::end_computation(void* stream) {
 }
 
 Result<> Planner::end_gossip_step(const Stability& stability) {
+  if (data_.holds_memory()) {  // the job has had no exact step in which to choose its hops
+    const auto guard = data_.lock();
+    data_.hold_memory(0);
+  }
   if (keeps_measuring()) {
     double latency = plan_.measured.network.exchange.latency;
     if (!plan_.has_links()) latency = data_.traits().hops * seconds(peers_.roster().round_trip) / 2;
@@ -450,9 +483,25 @@ std::uint32_t Planner::common_fragments() const {
   return schedule().fragments;
 }
 
+// Those on which end_exact_start() would choose the hops.
+Measurements Planner::final_measurements() const {
+  using Links = OverlapFacts::Links;
+  Measurements measured = plan_.measured;
+  OverlapFacts& facts = measured.overlap;
+  if (!awaits_overlap()) return measured;
+  if (lacks_step_times(settings_, measured)) facts.links = Links::unknown;
+  if (!topology_.saved().empty() || schedule().local_steps > 1) facts.links = Links::other_rounds;
+  return measured;
+}
+
 // What end_exact_start() would install. The script's own changes during the exact start take precedence.
 PlanChoices Planner::final_choices() const {
-  PlanChoices choices = resolve(settings_, plan_.measured);
+  const std::optional<bool> blocks =
+      awaits_overlap() ? choose_blocking(settings_, final_measurements()) : plan_.choices.blocks;
+  // Without the links, the other choices stay as they are.
+  if (!plan_.has_links()) return with_overlap(plan_.choices, blocks);
+  PlanChoices choices = with_overlap(resolve_for_slow_links(settings_, plan_.measured), blocks);
+  choices.keeps_first_rule = plan_.choices.keeps_first_rule;
   if (!topology_.saved().empty()) choices.order = plan_.choices.order;
   if (schedule().local_steps > 1) {
     choices.fragments = 1;
@@ -462,8 +511,10 @@ PlanChoices Planner::final_choices() const {
 }
 
 bool Planner::is_pending_at(std::uint64_t step) const {
-  if (!plan_.has_links() || plan_.is_final || step >= schedule().exact_steps) return false;
-  return needs_timed_step(settings_, plan_.measured) || needs_new_mixers(final_choices());
+  if (plan_.is_final || step >= schedule().exact_steps) return false;
+  if (awaits_overlap()) return true;
+  return plan_.has_links() &&
+         (needs_timed_step(settings_, plan_.measured) || needs_new_mixers(final_choices()));
 }
 
 bool Planner::is_pending() const { return is_pending_at(position_.step); }
@@ -474,7 +525,17 @@ bool Planner::transfers_may_be_slow() const {
   return env_.may_have_slow_links || has_peer_on_other_host(peers_.roster());
 }
 
-bool Planner::times_steps() const { return is_pending() && needs_timed_step(settings_, plan_.measured); }
+bool Planner::awaits_overlap() const { return settings_.open.overlap && !plan_.choices.blocks; }
+
+bool Planner::times_links() const { return is_pending() && needs_timed_step(settings_, plan_.measured); }
+
+bool Planner::times_overlap() const {
+  const OverlapFacts& facts = plan_.measured.overlap;
+  return awaits_overlap() && facts.links == OverlapFacts::Links::probed &&
+         facts.times.steps < StepTimes::kEnoughSteps;
+}
+
+bool Planner::times_steps() const { return times_links() || (is_pending() && times_overlap()); }
 
 bool Planner::can_gossip_within_step() const {
   // A peer that has joined needs the end of an exact step, at which it copies a member's model.
@@ -497,11 +558,27 @@ Result<std::optional<double>> Planner::time_step() {
   const Duration computed = std::max(loop_.compute_clock() - timer_started_, Duration::zero());
   GOSSAMER_TRY_ASSIGN(const double shared, loop_.share_time(seconds(computed)));
   restart_timer();
+  const StepTimes& times = plan_.measured.overlap.times;
+  // New shares may make another peer the slowest, which is no sign of random times.
+  if (shares_ != nullptr && shares_->at(position_.step).step == position_.step)
+    std::ranges::fill(own_seconds_, times.slowest_of_means);
+  if (times.steps >= StepTimes::kUnusualSteps) own_seconds_.push_back(shared);
   return std::optional(shared);
 }
 
-Result<bool> Planner::add_step(double seconds, bool can_gossip) {
+double Planner::mean_step_seconds() const {
+  if (own_seconds_.empty()) return 0;
+  return std::reduce(own_seconds_.begin(), own_seconds_.end()) / static_cast<double>(own_seconds_.size());
+}
+
+Result<bool> Planner::add_step(double seconds, double mean_seconds, bool can_gossip) {
   if (!times_steps()) return false;
+  const bool adds_to_links = times_links();
+  if (times_overlap()) {
+    const auto guard = data_.lock();
+    plan_.measured.overlap.times.add(seconds, mean_seconds);
+  }
+  if (!adds_to_links) return false;
   ExchangePlan plan = plan_;
   plan.measured.steps.push_back({position_.step, seconds, can_gossip});
   const PlanChoices choices = resolve(settings_, plan.measured);
@@ -515,8 +592,9 @@ Result<bool> Planner::add_step(double seconds, bool can_gossip) {
 
 Result<> Planner::end_exact_start() {
   // A program that sets its step back repeats the exact start, but the fragments are fixed by then.
-  if (!plan_.has_links() || plan_.is_final || data_.stats().next_round > 0) return {};
+  if (!(plan_.has_links() || awaits_overlap()) || plan_.is_final || data_.stats().next_round > 0) return {};
   ExchangePlan plan = plan_;
+  plan.measured = final_measurements();
   plan.choices = final_choices();
   plan.is_final = true;
   if (!needs_new_mixers(plan.choices)) {
@@ -531,7 +609,7 @@ Result<> Planner::receive(std::string_view bytes, std::uint64_t step) {
   GOSSAMER_TRY_ASSIGN(ExchangePlan plan, decode_plan(bytes));
   received_step_ = step;
   if (is_asynchronous()) restart_ramp(plan);
-  if (plan.empty() && plan_.empty()) return {};
+  if (plan.empty() && !plan.has_probes() && plan_.empty()) return {};
   return apply(std::move(plan));
 }
 
@@ -541,39 +619,54 @@ Result<> Planner::admitted(std::uint64_t step) {
     if (missed_end && plan_.has_links()) plan_.is_final = true;
     return {};
   }
-  const bool missed_time = step > received_step_ && needs_timed_step(settings_, plan_.measured);
+  const bool missed_time =
+      step > received_step_ && (needs_timed_step(settings_, plan_.measured) || times_overlap());
   if (!missed_time && step < schedule().exact_steps) return {};
   return fail(Errc::evicted, "the members completed their plan while this peer was joining");
 }
 
-std::string Planner::encoded() const {
-  if (plan_.empty()) return {};
-  return encode_plan(plan_);
-}
+std::string Planner::encoded() const { return encode_plan(plan_); }
 
 std::string Planner::describe(const LabelPeer& label) const {
   return plan_table(settings_, plan_, data_.topology(), label, shares_);
 }
 
 void Planner::save(const StateWriter& to) const {
-  if (plan_.empty()) return to.text("plan", "");
   ExchangePlan saved = plan_;
   saved.measured.network = {};
+  // A later job may leave the overlap to its plan even if this one has not.
+  const ExchangeOptions& used = options_.exchange;
+  const bool has_hops = used.tuned && find_algorithm(used.algorithm)->tuned->adapts_to_peers;
+  if (has_hops && !(awaits_overlap() && is_pending()))
+    saved.choices.blocks = used.overlap == Overlap::none && !saved.choices.max_fragments;
   to.text("plan", encode_plan(saved));
+  to.text(kRuleRecord, "");
 }
 
-Result<> Planner::restore(const StateReader& from) {
-  GOSSAMER_TRY_ASSIGN(const std::string own, from.text("plan"));
-  if (!is_enabled() || position_.mixers_used || peers_.roster().started) return {};
+Result<> Planner::restore(const StateReader& from, std::optional<bool> state_blocks) {
+  GOSSAMER_TRY_ASSIGN(const std::string bytes, from.text("plan"));
+  if (!settings_.tuned || position_.mixers_used || peers_.roster().started) return {};
+  GOSSAMER_TRY_ASSIGN(ExchangePlan own, decode_plan(bytes));
+  if (!from.contains(kRuleRecord)) own.choices.keeps_first_rule = true;
   const auto turn = peers_.exclude_background();
   const CallChecker::Scope call(calls_, kPlanningCall);
   // Peers that have saved on their own may have done so before and after the plan was complete.
-  GOSSAMER_TRY_ASSIGN(const auto all, gather(own));
+  GOSSAMER_TRY_ASSIGN(const auto all, gather(encode_plan(own)));
   ExchangePlan plan = std::ranges::max(
       all, {}, [](const ExchangePlan& each) { return std::pair(each.is_final, !each.empty()); });
-  if (plan.empty() && plan_.empty()) return {};
+  const StepTimes times = plan.choices.blocks ? StepTimes() : plan.measured.overlap.times.after_resume();
+  if (plan.empty() && plan_.empty() && times.steps == 0) return {};
 
+  if (!adapts_to_slow_links())
+    plan = {.choices = {.blocks = plan.choices.blocks, .keeps_first_rule = plan.choices.keeps_first_rule}};
+  std::optional<bool> blocks = settings_.open.overlap ? plan.choices.blocks : plan_.choices.blocks;
+  const bool keeps_hops = plan.choices.keeps_first_rule || !data_.separated().empty();
+  if (keeps_hops && (settings_.open.overlap || settings_.open.hops)) blocks = false;
+  if (state_blocks && *state_blocks != blocks.value_or(false)) blocks = state_blocks;
+  plan.choices.blocks = blocks;
   forget_unfinished_timing(plan);
+  plan.measured.overlap = plan_.measured.overlap;
+  plan.measured.overlap.times = times;
   plan.measured.network = plan_.measured.network;
   plan.measured.lacks_peers = plan_.measured.lacks_peers;
   if (peers_.is_elastic() || is_asynchronous() || !settings_.open.fragments) restart_ramp(plan);
@@ -590,12 +683,14 @@ Result<> Planner::restore(const StateReader& from) {
     order = plan_.choices.order;
   else if (peers_.is_elastic() || has_other_peers)
     order = resolve(settings_, plan.measured).order;
+  plan.choices = with_overlap(std::move(plan.choices), blocks);
   return install(std::move(plan));
 }
 
 Result<> Planner::start_anew() {
-  if (plan_.empty() || position_.mixers_used || peers_.roster().started) return {};
+  if (position_.mixers_used || peers_.roster().started) return {};
   ExchangePlan plan = plan_;
+  if (awaits_overlap()) plan.choices = with_overlap(plan.choices, choose_blocking(settings_, plan.measured));
   if (plan_.has_links()) plan.choices.order = final_choices().order;
   restart_ramp(plan);
   if (!needs_new_mixers(plan.choices) && plan_.changes.empty()) return {};

@@ -2,9 +2,9 @@
 // (runtime/plan/plan.h) makes of them. It holds the session's only plan.
 //
 // A choice is installed at a moment that all members share:
-// - Before the first step, a provisional order of the peers.
+// - Before the first step, a provisional order of the peers, and the hops if they need no measurement.
 // - Before the first transfer of each timed step, the length and the type of the exact start.
-// - When the exact start ends, the order and the fragments, which need new mixers.
+// - When the exact start ends, the hops, the order and the fragments, which need new mixers.
 // - At later rounds, other numbers of fragments (fragment_tuner.h). Synchronous members take them from
 //   their agenda, unless the settings replay those of an earlier run.
 //
@@ -69,10 +69,12 @@ struct SliceReport {
 
 class Planner {
  public:
-  // The references must outlive this object. It writes its choices to `options`.
+  // The references must outlive this object. It writes its choices to `options`, and then calls `rebuild`
+  // with the argument of DataPlane::rebuild_mixers() if they need that.
   Planner(SessionOptions& options, const SessionEnv& env, const Layout& layout,
           const SessionPosition& position, DataPlane& data, PeerTracker& peers, CallChecker& calls,
-          WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda);
+          WaitLoop& wait, Collectives& collectives, TopologyUpdater& topology, AgendaDriver& agenda,
+          std::function<Result<>(bool)> rebuild);
   ~Planner();
   Planner(const Planner&) = delete;
   Planner& operator=(const Planner&) = delete;
@@ -80,6 +82,8 @@ class Planner {
   void attach(PlannedLoop loop);
   // Whether this peer begins a job whose settings and model size allow a plan.
   bool needs_proposal() const;
+  // Whether that plan covers more than the hops.
+  bool adapts_to_slow_links() const;
   // Collective. Measures the links, unless all peers are on one host, and returns an encoded plan.
   Result<std::string> propose();
   // Makes the broadcast of ExchangeSession::start() follow a proposal that precedes it. Errors: corrupt.
@@ -97,6 +101,8 @@ class Planner {
   // Waits for the outcome of an agreement in progress, and refuses all further changes.
   Result<> stop_changes();
 
+  // The session's options without any choices.
+  const ExchangeOptions& settings() const { return settings_; }
   // The measurements and choices so far.
   const ExchangePlan& plan() const { return plan_; }
   // The fragments that the rounds exchange.
@@ -116,18 +122,19 @@ class Planner {
   // The graph on which the members mix: in the plan's order, and without absent ranks and broken links. Null
   // if none of these applies. Each new graph has a new owner, and may be used only while this object exists.
   std::shared_ptr<const Topology> graph();
-  // Empty if the plan is.
+  // Empty if the plan has neither measurements nor choices.
   std::string encoded() const;
   // Adds `shares`, which must outlive this object, to describe().
   void show_shares(const ShareHistory& shares) { shares_ = &shares; }
   // See plan_table().
   std::string describe(const LabelPeer& label) const;
 
-  // Writes the plan for a checkpoint, or an empty record if there is none.
+  // Writes the plan for a checkpoint.
   void save(const StateWriter& to) const;
   // Collective. Replaces this job's choices with the saved ones, unless training has begun. The caller must
-  // then load or reset the algorithm state. Errors: corrupt.
-  Result<> restore(const StateReader& from);
+  // then load or reset the algorithm state. `state_blocks` is given if that state suits only one kind of
+  // hops. Errors: corrupt.
+  Result<> restore(const StateReader& from, std::optional<bool> state_blocks);
   // Collective, after restore(), if no saved state is going to be loaded. Orders the peers for their new
   // links, and begins a new ramp to the last number of fragments.
   Result<> start_anew();
@@ -139,15 +146,18 @@ class Planner {
   // Call before each transfer of an exact step. If times_steps(), the first call of a step is collective in
   // the node, and returns this peer's TimedStep::seconds.
   Result<std::optional<double>> time_step();
-  // Takes the result of all peers for the current step, which may shorten the exact start. Returns whether it
-  // has chosen another type for the gradients.
-  Result<bool> add_step(double seconds, bool can_gossip);
-  bool may_end_exact_start() const { return settings_.open.exact_steps && times_steps(); }
+  // The mean of those results, apart from StepTimes::kUnusualSteps, or 0 if there are no others.
+  double mean_step_seconds() const;
+  // Takes the largest results of all peers for the current step, which may shorten the exact start. Returns
+  // whether it has chosen another type for the gradients.
+  Result<bool> add_step(double seconds, double mean_seconds, bool can_gossip);
+  bool may_end_exact_start() const { return settings_.open.exact_steps && times_links(); }
   // Whether this peer could begin to gossip between a backward pass and its update.
   bool can_gossip_within_step() const;
   // REQUIRES: can_gossip_within_step().
   Vector current_model() const { return loop_.model(); }
-  // Collective, after the last exact step. Chooses the fragments. The caller then starts the mixers.
+  // Collective, after the last exact step. Chooses the hops and the fragments. The caller then starts the
+  // mixers.
   Result<> end_exact_start();
   // On a joining peer: adopts the plan that accompanies the state of `step`. Requires the engine's lock.
   Result<> receive(std::string_view plan, std::uint64_t step);
@@ -169,7 +179,13 @@ class Planner {
 
  private:
   double model_size() const;
-  bool is_enabled() const;
+  OverlapFacts::Links unprobed_links() const;
+  Result<Measurements> measure();
+  const Layout& sample() const { return settings_.emulated_model ? *settings_.emulated_model : layout_; }
+  bool awaits_overlap() const;
+  bool times_links() const;
+  bool times_overlap() const;
+  bool changes_hops(const PlanChoices& choices) const;
   Result<bool> connect_members(const std::vector<ProbedLink>& links);
   bool can_reorder() const;
   Result<std::vector<ExchangePlan>> gather(std::string_view own);
@@ -178,6 +194,7 @@ class Planner {
   Result<> apply(ExchangePlan plan);
   void order_collectives(const NetworkCosts& network);
   Result<NetworkCosts> costs_of(std::vector<ProbedLink> links, bool reorders) const;
+  Measurements final_measurements() const;
   PlanChoices final_choices() const;
   bool needs_new_mixers(const PlanChoices& choices) const;
   bool is_pending_at(std::uint64_t step) const;
@@ -202,6 +219,7 @@ class Planner {
   Collectives& collectives_;
   TopologyUpdater& topology_;
   AgendaDriver& agenda_;
+  const std::function<Result<>(bool)> rebuild_;
   PlannedLoop loop_;
 
   ExchangePlan plan_;
@@ -222,6 +240,7 @@ class Planner {
   std::uint64_t received_step_ = 0;          // see receive()
   Time timer_started_;                       // by PlannedLoop::compute_clock
   std::optional<std::uint64_t> last_timed_step_;
+  std::vector<double> own_seconds_;  // see mean_step_seconds()
 };
 
 }  // namespace gossamer

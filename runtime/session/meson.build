@@ -13,6 +13,7 @@ session_sources = files(
   'exchange/momentum_checkpoint.cc',
   'exchange/replica_check.cc',
   'exchange/script_messages.cc',
+  'exchange/update_copy.cc',
   'exchange/vector_exchange.cc',
 )
 session_sources += exchange_proto

@@ -79,7 +79,8 @@ ExchangeSession::ExchangeSession(SessionOptions options, Layout layout, SessionE
       agenda_(std::make_unique<AgendaDriver>(options_.leads_node, position_, *messenger_, *data_, *peers_,
                                              *wait_)),
       planner_(std::make_unique<Planner>(options_, *env_, layout_, position_, *data_, *peers_, *calls_,
-                                         *wait_, *collectives_, *topology_, *agenda_)),
+                                         *wait_, *collectives_, *topology_, *agenda_,
+                                         std::bind_front(&ExchangeSession::rebuild_mixers, this))),
       exact_(std::make_unique<ExactSteps>(options_.exchange, layout_, position_, *data_, *peers_, *calls_,
                                           *wait_, *collectives_, *planner_)),
       exchange_(std::make_unique<VectorExchange>(options_, *env_->clock, position_, *data_, *wait_)),
@@ -389,7 +390,9 @@ Result<> ExchangeSession::finish(Vector model, double lr, bool* stopped) {
   GOSSAMER_TRY(messages_->finish());
   GOSSAMER_TRY(peers_->poll());
   GOSSAMER_TRY(exchange_->offer_model());
+  const Duration earlier_wait = waited();
   GOSSAMER_TRY(exchange_->drain(lr));
+  last_rounds_wait_ = waited() - earlier_wait;
   GOSSAMER_TRY(serve_remaining_rounds(lr));
   GOSSAMER_TRY(wait_->for_confirmation(calls_->graphs()));
   GOSSAMER_TRY(wait_->for_confirmation(calls_->neighbours()));
@@ -558,15 +561,34 @@ void ExchangeSession::abort(const Error& error) {
 
 Result<> ExchangeSession::allocate() {
   const MemoryCheck memory(options_, *env_, data_->topology(), layout_, peers_->roster());
-  return memory.allocate([this]() -> Result<> {
+  return memory.allocate([&]() -> Result<> {
     GOSSAMER_TRY(data_->open(layout_, peers_->roster()));
+    const auto guard = data_->lock();
     exchange_->reserve(layout_);
+    data_->hold_memory(memory.further_bytes());
     return {};
   });
 }
 
+// Requires the engine's lock.
+Result<> ExchangeSession::rebuild_mixers(bool has_other_hops) {
+  try {
+    GOSSAMER_TRY(data_->rebuild_mixers(has_other_hops));
+    if (has_other_hops) exchange_->reserve(layout_);
+    return {};
+  } catch (const std::bad_alloc& error) {
+    return out_of_memory(fmt::format("an allocation failed ({})", error.what()));
+  }
+}
+
 Result<> ExchangeSession::out_of_memory(const std::string& cause) const {
-  return MemoryCheck(options_, *env_, data_->topology(), layout_, peers_->roster()).out_of_memory(cause);
+  if (planner_->plan().choices.blocks != true)
+    return MemoryCheck(options_, *env_, data_->topology(), layout_, peers_->roster()).out_of_memory(cause);
+  // The hops with which the run has begun are one of the remedies.
+  SessionOptions configured = options_;
+  configured.exchange = planner_->settings();
+  GOSSAMER_TRY_ASSIGN(const auto graph, make_topology(configured.exchange.topology));
+  return MemoryCheck(configured, *env_, *graph, layout_, peers_->roster()).out_of_memory(cause);
 }
 
 // Whether rounds run on the GPU during later steps. A StreamGuard would queue the rest of such a round

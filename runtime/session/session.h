@@ -207,6 +207,8 @@ class ExchangeSession {
   // exchanges_gradients(). A new value is also rejected if it is not a multiple of synchronization.fragments,
   // or if the run exchanges one fragment per step.
   Result<> set_local_steps(std::uint32_t steps);
+  // The options with the choices of the plan so far, apart from the order of the peers.
+  const ExchangeOptions& planned_options() const { return options_.exchange; }
   // The synchronization options, including the effects of the plan and of set_local_steps().
   SynchronizationOptions schedule() const;
 
@@ -251,6 +253,8 @@ class ExchangeSession {
   // If `stopped` is not null, set *stopped to whether this peer is ending its training early. On return, it
   // says whether any peer is. It does not make the others stop.
   Result<> finish(Vector model, double lr, bool* stopped = nullptr);
+  // How long finish() has waited for the rounds that this peer's own steps had left open.
+  Duration last_rounds_wait() const { return last_rounds_wait_; }
 
   // The number of elements in the peer's whole model, of which this session may exchange only a slice.
   std::size_t model_size() const { return std::max(options_.model_size, layout_.size()); }
@@ -312,6 +316,7 @@ class ExchangeSession {
 
   Result<> connect();
   Result<> allocate();
+  Result<> rebuild_mixers(bool has_other_hops);
   Result<> start(Vector model, ModelState* state);
   bool overlaps_on_device() const;
   Result<> check_step_call(std::string_view call, Vector vector) const;
@@ -328,6 +333,7 @@ class ExchangeSession {
   const Layout layout_;
   SessionPosition position_;
   bool exchanged_ = false;
+  Duration last_rounds_wait_{};
 
   // Each component may refer to those declared before it, which outlive it. The exception is tuner_, which
   // chooses the bucket size. It refers to later components, but must outlive data_, which may use its

@@ -1,5 +1,6 @@
 # The local model and the training state.
 state_sources = files(
+  'consensus_observer.cc',
   'local_model.cc',
   'metrics_recorder.cc',
   'sketch_queue.cc',

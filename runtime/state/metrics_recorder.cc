@@ -7,7 +7,9 @@
 #include "base/random.h"
 #include "runtime/coordination/messages.h"
 #include "runtime/coordination/progress/job_progress.h"
+#include "runtime/coordination/run_connection.h"
 #include "runtime/monitoring/collector/reporter.h"
+#include "runtime/state/consensus_observer.h"
 #include "runtime/state/local_model.h"
 
 namespace gossamer {
@@ -43,13 +45,16 @@ Result<NodeCounts> combine_slices(const LocalGroup& node, const SessionStats& st
 }  // namespace
 
 MetricsRecorder::MetricsRecorder(WorkerEnv env, bool defers_records, const LifeCycle& life,
-                                 const LocalModel& model, const JobProgress& progress, Reporter& reporter)
+                                 RunConnection& connection, const LocalModel& model,
+                                 const JobProgress& progress, Reporter& reporter, ConsensusObserver* observer)
     : env_(env),
       defers_records_(defers_records),
       life_(life),
+      connection_(connection),
       model_(model),
       progress_(progress),
-      reporter_(reporter) {}
+      reporter_(reporter),
+      observer_(observer) {}
 
 void MetricsRecorder::start() { sketches_.emplace(model_.device()); }
 
@@ -63,7 +68,29 @@ std::uint64_t MetricsRecorder::sketch_seed() const {
   return seed;
 }
 
+Result<> MetricsRecorder::show_model() {
+  if (observer_) GOSSAMER_TRY(update_observer());
+  return {};
+}
+
+// Returns the sketch that the observer has received.
+Result<std::vector<double>> MetricsRecorder::update_observer() {
+  GOSSAMER_TRY(sketches_->push(model_.slice(), sketch_seed()));
+  GOSSAMER_TRY_ASSIGN(auto ready, sketches_->take(/*wait=*/true));
+  const Group& group = connection_.group();
+  observer_->update(group.rank(), progress_.steps_taken(), ready.front(), group.is_excluded());
+  return std::move(ready.front());
+}
+
+Result<> MetricsRecorder::record_observed(double lr) {
+  GOSSAMER_TRY_ASSIGN(std::vector<double> sketch, update_observer());
+  reporter_.records().record(progress_.step(), lr);
+  reporter_.records().add_sketch(std::move(sketch), observer_->observe(connection_.group().rank()));
+  return {};
+}
+
 Result<> MetricsRecorder::record(double lr) {
+  if (observer_) return record_observed(lr);
   GOSSAMER_TRY(report_node_sketches());
   // A second record of the same step replaces the first one, which must have received its sketch by then.
   const bool replaces_record = reporter_.records().last_row() >= progress_.step();

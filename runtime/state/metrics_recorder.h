@@ -15,22 +15,29 @@
 
 namespace gossamer {
 
+class ConsensusObserver;
 class JobProgress;
 class LifeCycle;
 class LocalModel;
 class Reporter;
+class RunConnection;
 
 class MetricsRecorder {
  public:
-  // The references must outlive this object. `defers_records` is ReporterSetup::defer_records.
-  MetricsRecorder(WorkerEnv env, bool defers_records, const LifeCycle& life, const LocalModel& model,
-                  const JobProgress& progress, Reporter& reporter);
+  // The references must outlive this object. `defers_records` is ReporterSetup::defer_records, and
+  // `observer` may be null.
+  MetricsRecorder(WorkerEnv env, bool defers_records, const LifeCycle& life, RunConnection& connection,
+                  const LocalModel& model, const JobProgress& progress, Reporter& reporter,
+                  ConsensusObserver* observer);
 
   // Call before the other methods, once the model's device is known.
   void start();
 
   // Whether a record stays open until the next step, so that the training loop can log values for it.
   bool defers_records() const { return defers_records_; }
+
+  // Gives the current model to the observer, if there is one. record() does that too.
+  Result<> show_model();
 
   // Collective. Creates the record of the last step, whose learning rate was `lr`.
   Result<> record(double lr);
@@ -53,14 +60,18 @@ class MetricsRecorder {
 
  private:
   std::uint64_t sketch_seed() const;
+  Result<std::vector<double>> update_observer();
+  Result<> record_observed(double lr);
   Result<> record_sliced(double lr);
 
   const WorkerEnv env_;
   const bool defers_records_;
   const LifeCycle& life_;
+  RunConnection& connection_;
   const LocalModel& model_;
   const JobProgress& progress_;
   Reporter& reporter_;
+  ConsensusObserver* const observer_;
   std::optional<SketchQueue> sketches_;  // from start() on
 };
 

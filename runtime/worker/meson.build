@@ -16,4 +16,5 @@ worker_sources = files(
   'update/combined_batch.cc',
   'update/update_rule.cc',
   'update/vector_update.cc',
+  'update/worker_update_host.cc',
 )

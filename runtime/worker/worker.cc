@@ -122,8 +122,8 @@ Worker::Worker(const RunConfig& config, WorkerOptions options, std::unique_ptr<T
   const LocalModel::Options slicing{.is_sliced = options_.full_size > 0, .node = options_.node};
   model_ = std::make_unique<LocalModel>(config, slicing, *life_, *connection_);
   progress_ = std::make_unique<JobProgress>(env_, topology_->peer_count(), *life_, *connection_, *reporter_);
-  metrics_ = std::make_unique<MetricsRecorder>(env_, options_.reporter.defer_records, *life_, *model_,
-                                               *progress_, *reporter_);
+  metrics_ = std::make_unique<MetricsRecorder>(env_, options_.reporter.defer_records, *life_, *connection_,
+                                               *model_, *progress_, *reporter_, options_.consensus_observer);
 
   directory_ = std::make_unique<CheckpointDirectory>(config, *connection_, *reporter_);
   identity_ = std::make_unique<RunIdentity>(env_, *life_, *connection_, *directory_);
@@ -523,7 +523,8 @@ Result<> Worker::exchange(double lr, Duration compute_time) {
   const std::uint64_t step = steps() + 1;
   UpdateStatistics* const statistics = model_->state().update_statistics();
   if (statistics) GOSSAMER_TRY(connection_->samples().before_exchange(*statistics, step));
-  const bool is_planning = session().exact_steps().in_exact_start() && session().planner().plan().has_links();
+  const bool is_planning =
+      session().exact_steps().in_exact_start() && session().planner().plan().has_probes();
   GOSSAMER_TRY(session().exchange(model_->slice(), lr));
   if (is_planning) GOSSAMER_TRY(confirm_plan(env_.node, session()));
   GOSSAMER_TRY_ASSIGN(const auto own_seconds, seconds_for_balancer(compute_time));
@@ -584,7 +585,9 @@ void Worker::log_plan() {
   if (plan.empty() || !env_.node.is_leader()) return;
   // A simulation shows only warnings, but must not change its settings unnoticed.
   const bool matters =
-      session().has_slow_link() || plan.choices != PlanChoices{.max_fragments = plan.choices.max_fragments};
+      session().has_slow_link() ||
+      plan.choices != PlanChoices{.max_fragments = plan.choices.max_fragments, .blocks = plan.choices.blocks};
+  if (!matters && !connection_->is_root()) return;
   const bool warns = env_.config.simulated && connection_->is_root() && matters;
   std::istringstream lines(describe_plan());
   for (std::string line; std::getline(lines, line);) {
@@ -606,8 +609,10 @@ Result<> Worker::check_and_record(double lr, const StepOptions& options) {
     GOSSAMER_TRY(model_->check_weights_and_state());
   else if (steps() % StateGuard::kInterval == 0)
     GOSSAMER_TRY(model_->check_recent_state());
-  if (!reporter_->records().due(progress_->step())) return {};
-  return options.record ? options.record() : record(lr);
+  if (!reporter_->records().due(progress_->step())) return show_model();
+  if (!options.record) return record(lr);
+  GOSSAMER_TRY(show_model());  // the record may come later
+  return options.record();
 }
 
 bool Worker::has_pending_state() const { return model_->has_pending_state(); }
@@ -615,7 +620,7 @@ bool Worker::has_pending_state() const { return model_->has_pending_state(); }
 std::uint64_t Worker::rejoins() const { return recovery_->rejoins(); }
 
 bool Worker::next_step_reads_model() const {
-  if (session().next_step_exchanges() || env_.elastic()) return true;
+  if (session().next_step_exchanges() || env_.elastic() || is_observed()) return true;
   const bool records = reporter_->records().due(progress_->step() + 1);
   const bool checks_weights =
       averages_optimizer_after(env_.config, steps() + 1) || steps() < UpdateGuard::kCalibrationStepsMax;
@@ -623,6 +628,8 @@ bool Worker::next_step_reads_model() const {
 }
 
 Result<> Worker::record(double lr) { return metrics_->record(lr); }
+
+Result<> Worker::show_model() { return metrics_->show_model(); }
 
 void Worker::log(std::string_view name, double value) {
   if (!connection_->in_dry_run()) reporter_->records().log(name, value);

@@ -70,6 +70,7 @@ class CheckpointDirectory;
 class Checkpointer;
 class CheckpointLoader;
 class CheckpointSaver;
+class ConsensusObserver;
 class EvaluationObserver;
 class Departure;
 class EmergencyExit;
@@ -122,6 +123,7 @@ struct WorkerOptions {
   // regardless of this option.
   bool caller_rejoins = false;
   EvaluationObserver* evaluation_observer = nullptr;  // optional; outlives the worker
+  ConsensusObserver* consensus_observer = nullptr;    // the same
   // If true, Checkpointer::continue_in() removes the checkpoints of a finished run instead of loading them.
   bool overwrite = false;
   // If true, a process that joins while the members are training first runs one iteration alone, the "dry
@@ -288,8 +290,16 @@ class Worker {
   bool next_step_reads_model() const;
   // Creates the metrics record of the last step. Needed only with StepOptions::record.
   Result<> record(double lr);
+  // Whether a simulation follows the model of every step. If a program then changes the model after a step
+  // that has no record, it calls show_model().
+  bool is_observed() const { return options_.consensus_observer != nullptr; }
+  Result<> show_model();
   // Adds the time and the traffic since the last step to its record, after the program has communicated.
   void update_recorded_costs() { reporter_->records().update_costs(); }
+  // Takes a part of the front end's setup, which has followed start(), out of the training time.
+  void leave_out_setup(double elapsed_s, Duration waited) {
+    reporter_->counters().leave_out(elapsed_s, waited);
+  }
   // Adds a value of the last step to the metrics. Ignores NaN, and does nothing in a dry run.
   //
   // A metrics record covers an interval of steps, and holds the mean of the values logged under each name.

@@ -4,6 +4,7 @@
 #include <filesystem>
 
 #include "base/file.h"
+#include "gossip/algorithms.h"
 #include "runtime/checkpoint/checkpoint_saver.h"
 #include "runtime/checkpoint/checkpointer.h"
 #include "runtime/checkpoint/rejoin/loop_follower.h"
@@ -113,13 +114,17 @@ Result<> Worker::serve_last_rounds(const FinishOptions& options) {
   ExchangeSession& session = connection_->session();
   if (options.combines) finalizer_->note_pruned_weights();
   GOSSAMER_TRY(share_last_fragments(env_.node, session));
+  PeerTotals& totals = reporter_->totals();
+  const std::uint64_t received = totals.stats().bytes_received;
   bool others_stopped = false;
   GOSSAMER_TRY(session.finish(model_->slice(), options.lr, &others_stopped));
   if (others_stopped) {
     GOSSAMER_TRY(departure_->leave_with_stopped_peers());
     return fail(Errc::interrupted, "asked to stop");
   }
-  reporter_->totals().stop_counters();
+  // A script that mixes the models itself never sees the messages that have arrived meanwhile.
+  const bool discards = env_.config.algorithm == kCustomAlgorithm;
+  totals.stop_counters(session.last_rounds_wait(), discards ? totals.stats().bytes_received - received : 0);
   // The callbacks have collectives of their own, so first find out whether another process has failed.
   GOSSAMER_TRY(env_.node.agree(Result<>()));
   GOSSAMER_TRY(model_->gather());

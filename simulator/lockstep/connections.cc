@@ -9,8 +9,14 @@
 namespace gossamer::sim {
 namespace {
 
-// The size of a hello with the key of a simulated mailbox (gossip/PROTOCOL.md).
-constexpr std::size_t kHelloBytes = 92;
+// The sizes of notifications (gossip/PROTOCOL.md). A grant adds the key of a simulated mailbox to a hello.
+constexpr std::size_t kHelloBytes = 76;
+constexpr std::size_t kGrantBytes = kHelloBytes + 16;
+constexpr std::size_t kPingBytes = 32;
+
+std::shared_ptr<Connection> reverse_of(const std::shared_ptr<Connection>& connection) {
+  return {connection, connection->reverse};
+}
 
 std::uint64_t key_of_connection(PeerId from, PeerId to) { return std::uint64_t{from} << 32 | to; }
 
@@ -56,12 +62,28 @@ class Connections::CreditMessage final : public Wires::Message {
   Credit credit_;
 };
 
+class Connections::ProbeMessage final : public Wires::Message {
+ public:
+  ProbeMessage(Connections& owner, Probe probe) : owner_(owner), probe_(std::move(probe)) {}
+  void landed() override {
+    const PeerId to = probe_.connection->to;
+    owner_.hosts_[to].unread.push_back(std::move(probe_));
+    owner_.wake_(to);
+  }
+
+ private:
+  Connections& owner_;
+  Probe probe_;
+};
+
 Connections::Connections(EventQueue& queue, const NetworkOptions& network, const StepClockSetup& setup,
                          std::function<void(PeerId)> wake)
     : queue_(queue),
       wires_(queue, network, setup.peers),
       window_(setup.window),
-      limits_bandwidth_(has_bandwidth_limit(network)),
+      uses_wires_(has_bandwidth_limit(network) || !network.racks.empty() || !network.links.empty()),
+      orders_hops_(setup.has_background_thread),
+      resend_after_(network.resend_after),
       seed_(setup.seed),
       wake_(std::move(wake)),
       hosts_(setup.peers) {}
@@ -69,8 +91,8 @@ Connections::Connections(EventQueue& queue, const NetworkOptions& network, const
 Connection Connections::make_connection(PeerId from, PeerId to) {
   Wires::Path path = wires_.make_path(from, to, seed_);
   Connection connection{.from = from, .to = to, .mean_latency = path.route.mean_latency()};
-  if (limits_bandwidth_ || std::ranges::any_of(path.route.latencies, &Delay::random))
-    connection.path = std::make_unique<Wires::Path>(std::move(path));
+  if (uses_wires_ || std::ranges::any_of(path.route.latencies, &Delay::random))
+    connection.path = std::make_unique<MeasuredPath>(std::move(path));
   return connection;
 }
 
@@ -127,29 +149,84 @@ void Connections::land_together() {
   for (const PeerId peer : woken) wake_(peer);
 }
 
-void Connections::send(TimedPayload& payload, std::uint64_t step) {
-  Connection& connection = *payload.connection;
-  payload.sequence = ++connection.sent;
-  if (!limits_bandwidth_) return start(payload, nullptr);
+void Connections::wake_at(PeerId peer, Time when) {
+  if (!hosts_[peer].alarms.insert(when).second) return;
+  queue_.at(when, [this, peer] {
+    hosts_[peer].alarms.erase(queue_.now());
+    wake_(peer);
+  });
+}
+
+void Connections::send(TimedPayload& payload, Round round) {
+  payload.sequence = ++payload.connection->sent;
+  if (!uses_wires_) return start(payload, nullptr);
+  if (payload.connection->path->handshake.pings_before(payload.sequence))
+    send_probe({.connection = payload.connection, .pinged = queue_.now()});
   hosts_[payload.from].puts.push_back({.payload = &payload,
-                                       .to = payload.to,
-                                       .step = step,
-                                       .round_trip = connection.round_trip(),
+                                       .connection = payload.connection,
+                                       .sequence = payload.sequence,
+                                       .round = round,
+                                       .chunk = payload.chunk,
+                                       .hop = orders_hops_ ? payload.hop : std::nullopt,
                                        .ready = queue_.now()});
   poll(payload.from);
 }
 
-// As in Pacer::previous_round_deadline() (transports/channel/pacer.h).
-bool Connections::is_held_back(const Put& put, const Put& oldest) {
-  return oldest.step < put.step && (put.ready - oldest.ready) / 4 >= oldest.round_trip;
+// These two follow the methods of Pacer (transports/channel/pacer.h) with the same names.
+Time Connections::previous_round_deadline(const Put& put, Host& host) const {
+  if (host.flying.empty()) return {};
+  Put& oldest = *host.flying.front();
+  if (oldest.is_overtaken || oldest.round >= put.round) return {};
+  const Duration head_start = put.ready - oldest.ready;
+  const std::optional<Duration> round_trip = oldest.connection->path->handshake.round_trip();
+  if (!round_trip || head_start / 4 < *round_trip) return {};
+  const Time deadline = put.ready + 8 * head_start;
+  oldest.is_overtaken = queue_.now() >= deadline;
+  return deadline;
+}
+
+Time Connections::previous_hop_deadline(const Put& put, const Host& host) const {
+  Time deadline;
+  if (!put.hop) return deadline;
+  for (const Put& earlier : host.puts) {
+    if (&earlier == &put) break;
+    const Connection& other = *earlier.connection;
+    if (earlier.is_complete || !earlier.hop || other.to == put.connection->to) continue;
+    const bool is_previous_hop = put.hop == 0u ? earlier.round + 1 == put.round && earlier.hop > 0u
+                                               : earlier.round == put.round && earlier.chunk == put.chunk &&
+                                                     *earlier.hop + 1 == put.hop;
+    const std::optional<Duration> round_trip = other.path->handshake.round_trip();
+    if (!is_previous_hop || !round_trip || other.path->hop_transfer_time <= 4 * *round_trip) continue;
+    if (earlier.sequence <= other.path->acknowledged) continue;
+    const auto in_line = static_cast<std::int64_t>(earlier.sequence - other.path->acknowledged);
+    const Duration expected = in_line * other.path->hop_transfer_time;
+    if (put.ready - earlier.started.value_or(put.ready) < expected / 2)
+      deadline = std::max(deadline, earlier.ready + 8 * expected);
+  }
+  return deadline;
 }
 
 void Connections::poll(PeerId sender) {
   Host& host = hosts_[sender];
-  while (host.started < host.puts.size() && !is_held_back(host.puts[host.started], host.puts.front())) {
-    Put& put = host.puts[host.started++];
+  for (const Probe& probe : std::exchange(host.unread, {})) answer(probe);
+  std::vector<PeerId> held;  // a connection keeps the order of its payloads
+  for (std::size_t index = host.started; index < host.puts.size(); ++index) {
+    Put& put = host.puts[index];
+    if (put.started || std::ranges::contains(held, put.connection->to)) continue;
+    if (const Time deadline = previous_hop_deadline(put, host); queue_.now() < deadline) {
+      held.push_back(put.connection->to);
+      wake_at(sender, deadline);
+      continue;
+    }
+    if (const Time deadline = previous_round_deadline(put, host); queue_.now() < deadline) {
+      wake_at(sender, deadline);
+      break;
+    }
+    put.started = queue_.now();
+    host.flying.push_back(&put);
     start(*put.payload, &put);
   }
+  while (host.started < host.puts.size() && host.puts[host.started].started) ++host.started;
 }
 
 void Connections::start(TimedPayload& payload, Put* put) {
@@ -188,50 +265,96 @@ bool Connections::land(const Credit& credit) {
   Connection& connection = *credit.connection;
   const bool had_credit = connection.has_credit();
   connection.allowed = std::max(connection.allowed, credit.allowed);
-  return !had_credit;
+  if (connection.path) connection.path->acknowledged = credit.landed;
+  if (credit.request <= connection.known_request) return !had_credit;
+  connection.known_request = credit.request;
+  return true;
 }
 
 void Connections::complete(PeerId sender, Put& put) {
   Host& host = hosts_[sender];
   put.is_complete = true;
+  host.flying.erase(std::ranges::find(host.flying, &put));
+  if (put.hop) {  // as in Pacer::on_arrival()
+    constexpr int kAveragedTransfers = 32;
+    MeasuredPath& path = *put.connection->path;
+    const Time first_in_line = std::max(*put.started, std::exchange(path.last_hop_arrival, queue_.now()));
+    path.timed_transfers = std::min(path.timed_transfers + 1, kAveragedTransfers);
+    path.hop_transfer_time += (queue_.now() - first_in_line - path.hop_transfer_time) / path.timed_transfers;
+  }
   for (; host.started > 0 && host.puts.front().is_complete; --host.started) host.puts.pop_front();
   wake_(sender);
 }
 
 bool Connections::is_sending(PeerId from, PeerId to) const {
-  const Host& host = hosts_[from];
-  const auto is_on_its_way = [to](const Put& put) { return put.to == to && !put.is_complete; };
-  return std::any_of(host.puts.begin(), host.puts.begin() + static_cast<std::ptrdiff_t>(host.started),
-                     is_on_its_way);
+  return std::ranges::any_of(hosts_[from].flying, [to](const Put* put) { return put->connection->to == to; });
 }
 
 Duration Connections::round_trip(PeerId from, PeerId to) const {
   const auto found = connections_.find(key_of_connection(from, to));
-  return found == connections_.end() ? Duration::zero() : found->second->round_trip();
+  if (found == connections_.end()) return Duration::zero();
+  return found->second->path->handshake.round_trip().value_or(Duration::zero());
 }
 
-void Connections::send_credit(const std::shared_ptr<Connection>& connection, std::size_t bytes) {
-  Credit credit{connection, connection->released + window_};
-  if (limits_bandwidth_)
-    launch(std::make_shared<CreditMessage>(*this, std::move(credit)), *connection->reverse, bytes);
+// Lets the connection's sender open its side of the handshake.
+void Connections::greet(const std::shared_ptr<Connection>& connection, bool receive) {
+  connection->path->handshake.open(receive);
+  send_hello_if_due(connection);
+}
+
+void Connections::send_hello_if_due(const std::shared_ptr<Connection>& connection) {
+  if (const auto hello = connection->path->handshake.take_hello(queue_.now()))
+    send_probe({.connection = connection, .hello = hello});
+}
+
+void Connections::send_probe(Probe probe) {
+  std::size_t bytes = kPingBytes;
+  if (probe.hello) bytes = probe.hello->grants_mailbox ? kGrantBytes : kHelloBytes;
+  Connection& connection = *probe.connection;
+  launch(std::make_shared<ProbeMessage>(*this, std::move(probe)), connection, bytes);
+}
+
+void Connections::answer(const Probe& probe) {
+  const std::shared_ptr<Connection> back = reverse_of(probe.connection);
+  if (probe.is_reply) return back->path->handshake.record_round_trip(queue_.now() - probe.pinged);
+  if (!probe.hello) return send_probe({.connection = back, .pinged = probe.pinged, .is_reply = true});
+  greet(back, /*receive=*/false);
+  back->path->handshake.accept(*probe.hello, queue_.now(), resend_after_);
+  if (probe.hello->grants_mailbox) back->allowed = std::max<std::uint64_t>(back->allowed, window_);
+  send_hello_if_due(back);
+}
+
+void Connections::send_credit(const std::shared_ptr<Connection>& connection) {
+  Credit credit{connection, connection->released + window_, connection->landed, connection->request};
+  if (uses_wires_)
+    launch(std::make_shared<CreditMessage>(*this, std::move(credit)), *connection->reverse, kAckBytes);
   else
     landings_of_next_message(*connection->reverse).credits.push_back(std::move(credit));
 }
 
 void Connections::open(const std::shared_ptr<Connection>& connection) {
-  if (!std::exchange(connection->is_open, true)) send_credit(connection, kHelloBytes);
+  if (std::exchange(connection->is_open, true)) return;
+  if (uses_wires_)
+    greet(reverse_of(connection), /*receive=*/true);
+  else
+    send_credit(connection);
+}
+
+void Connections::request(const std::shared_ptr<Connection>& connection, Round round) {
+  open(connection);
+  if (std::exchange(connection->request, round) != round) send_credit(connection);
 }
 
 void Connections::release(const TimedPayload& payload) {
   if (payload.sequence <= payload.connection->spilled) return;
   ++payload.connection->released;
-  send_credit(payload.connection, kAckBytes);
+  send_credit(payload.connection);
 }
 
 void Connections::spill_if_full(const std::shared_ptr<Connection>& connection) {
   if (connection->landed - connection->released < window_) return;
   connection->released = connection->spilled = connection->landed;
-  send_credit(connection, kAckBytes);
+  send_credit(connection);
 }
 
 }  // namespace gossamer::sim

@@ -6,7 +6,10 @@
 #include <cmath>
 #include <functional>
 #include <memory>
+#include <mutex>
 #include <optional>
+#include <ranges>
+#include <set>
 #include <utility>
 #include <vector>
 
@@ -17,15 +20,19 @@
 #include "runtime/control/rendezvous/preflight.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/plan/plan_table.h"
 #include "runtime/state/sketch_queue.h"
 #include "simulator/lockstep/clock_plan.h"
-#include "simulator/lockstep/model_checks.h"
+#include "simulator/lockstep/exact_average.h"
+#include "simulator/lockstep/peer.h"
 #include "simulator/lockstep/peer_threads.h"
 #include "simulator/lockstep/report.h"
 #include "simulator/lockstep/rounds.h"
+#include "simulator/lockstep/statistics.h"
 #include "simulator/lockstep/step_clock.h"
 #include "simulator/model_evaluator.h"
 #include "simulator/outcome.h"
+#include "simulator/predicted_plan.h"
 #include "simulator/preparation.h"
 #include "topologies/topology_spec.h"
 #include "trainer/loop_rules.h"
@@ -34,18 +41,6 @@
 
 namespace gossamer::sim {
 namespace {
-
-struct LockstepPeer {
-  std::unique_ptr<Task> task;
-  std::vector<float> model;
-  std::unique_ptr<Optimizer> optimizer;
-  std::optional<Trainer> trainer;
-  std::optional<ModelChecks> checks;
-  double loss = 0;           // of the last step
-  double interval_loss = 0;  // the sum over the steps since the last record
-
-  PeerModel view() const { return {.weights = model, .task = task.get(), .loss = loss}; }
-};
 
 class LockstepRun {
  public:
@@ -56,6 +51,7 @@ class LockstepRun {
   Result<SimulationOutcome> run();
 
  private:
+  Result<std::string> describe_plan();
   Result<> check_edges() const;
   Result<> create_peers();
   Result<> create_peer(PeerId rank, std::span<const float> model);
@@ -63,14 +59,20 @@ class LockstepRun {
   Result<> take_step();
   Result<> compute_gradients();
   Result<std::vector<SentPayload>> update_and_exchange(double lr);
+  Result<> exchange_statistics();
+  void time_step(std::vector<SentPayload> payloads, bool is_exact);
+  Result<> record_start();
   Result<> record();
+  Result<> add_evaluations(std::vector<messages::Record>& records);
   Result<> evaluate_each(const std::function<void(PeerId, const Evaluation&)>& use, std::uint64_t samples);
   void sample_curve();
-  void warn_about_distances();
+  void warn_once(const std::string& warning);
 
   Result<> save_model(const std::string& file, Task& task, std::span<const float> weights) const;
   Result<> save_local_models();
   Result<> collect(SimulationOutcome& outcome);
+  std::size_t peer_count() const { return threads_->peers(); }
+  LockstepPeer& peer_at(PeerId rank) const { return *cohort_->peers[rank]; }
   std::vector<PeerModel> models() const;
   Result<> torch_status() const { return torch_ ? torch_->status() : Result<>(); }
 
@@ -79,7 +81,6 @@ class LockstepRun {
   Log silent_log_ = Log::silent();
   Log& log_ = setup_.log ? *setup_.log : silent_log_;
   const Recommend recommend_ = std::bind_front(recommend, std::cref(run_));
-  const DivergenceMessages messages_{run_, recommend_};
 
   std::optional<DirectoryLock> lock_;
   std::unique_ptr<Topology> topology_;
@@ -90,7 +91,8 @@ class LockstepRun {
   std::optional<BufferPlan> buffers_;
   std::optional<PeerThreads> threads_;
   std::optional<LockstepRounds> rounds_;
-  std::vector<LockstepPeer> peers_;
+  std::unique_ptr<Cohort> cohort_;
+  std::optional<LockstepStatistics> statistics_;
   std::unique_ptr<StepClock> clock_;
   std::optional<LockstepReport> report_;
   std::optional<IntervalMetrics> intervals_;  // only says when a record is due
@@ -98,12 +100,13 @@ class LockstepRun {
   std::uint64_t step_ = 0;  // the number that all peers have completed
   std::uint64_t last_record_step_ = 0;
   std::uint64_t next_point_ = 0;  // the index of the next point of the curve
-  bool has_warned_about_growth_ = false;
-  bool has_warned_about_drift_ = false;
+  std::mutex warnings_mutex_;
+  std::set<std::string> warnings_;
 };
 
 Result<> LockstepRun::prepare() {
   GOSSAMER_TRY(check_run(run_));
+  GOSSAMER_TRY_ASSIGN(run_, planned_run(setup_));
   GOSSAMER_TRY_ASSIGN(topology_, make_topology(run_.topology));
   const std::size_t peers = topology_->peer_count();
   GOSSAMER_TRY(validate(setup_.network, setup_.faults, peers));
@@ -112,23 +115,38 @@ Result<> LockstepRun::prepare() {
   run_.network.bandwidth_delay = measure_network(run_, setup_.network, peers).bandwidth_delay;
   GOSSAMER_TRY(create_peers());
 
-  StepClockSetup clock = plan_clock(run_, *topology_, *buffers_, rounds_->payload_capacity(), setup_.seed);
+  GOSSAMER_TRY_ASSIGN(StepClockSetup clock,
+                      plan_clock(run_, *topology_, *buffers_, evaluator_->task().layout(),
+                                 rounds_->payload_capacity(), setup_.seed));
   clock.on_step = [this](PeerId peer, std::uint64_t steps) { report_->time_step(peer, steps); };
   clock_ = StepClock::create(setup_.network, run_.trainer, std::move(clock));
   std::vector<std::size_t> samples_per_step;
-  for (const LockstepPeer& peer : peers_)
-    samples_per_step.push_back(peer.task->batch_size() * run_.trainer.gradient_accumulation_steps);
+  for (const auto& peer : cohort_->peers)
+    samples_per_step.push_back(peer->task().batch_size() * run_.trainer.gradient_accumulation_steps);
+  GOSSAMER_TRY_ASSIGN(const std::string plan, describe_plan());
   report_.emplace(LockstepReport::Setup{run_, *topology_, *clock_, log_, setup_.out,
-                                        peers_.front().model.size(), length_.steps, samples_per_step});
+                                        peer_at(0).model().size(), length_.steps, samples_per_step, plan});
   intervals_.emplace(
       IntervalMetrics::Options{.interval_steps = run_.report.interval_steps, .total_steps = length_.steps},
       nullptr);
-  next_point_ = setup_.curve_points == 1 ? 1 : 0;  // a single point omits step 0
   if (!setup_.out.empty()) {
     GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
     lock_.emplace(std::move(lock));
   }
   return report_->open();
+}
+
+// Also logs the plan if a slow link has changed it, as a Worker does.
+Result<std::string> LockstepRun::describe_plan() {
+  if (!setup_.run.open.measures_links) return std::string();
+  GOSSAMER_TRY_ASSIGN(const ExchangePlan plan,
+                      PlanPredictor(setup_.network, peer_count())
+                          .predict(setup_.run, evaluator_->task().layout(), setup_.seed));
+  const auto label = [](PeerId peer) { return fmt::format("peer {}", peer); };
+  const std::string table = log_.peer_names().apply(plan_table(setup_.run, plan, *topology_, label));
+  if (!run_.network.slow_link) return table;
+  for (const auto line : std::views::split(table, '\n')) log_.warn("plan: {}", std::string_view(line));
+  return table;
 }
 
 Result<> LockstepRun::check_edges() const {
@@ -148,7 +166,7 @@ Result<> LockstepRun::create_peers() {
   GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, peers, inputs));
   const Split& data = tasks_->data();
   GOSSAMER_TRY_ASSIGN(std::unique_ptr<Task> spare_task, tasks_->make(0));
-  const Task& task = evaluator_.emplace(std::move(spare_task), data, torch_ != nullptr).task();
+  const Task& task = evaluator_.emplace(std::move(spare_task), torch_ != nullptr).task();
   const Layout& layout = task.layout();
   length_ = run_length(run_.trainer, peers, data.train ? data.train->samples : 0, task.steps_per_epoch());
 
@@ -158,44 +176,38 @@ Result<> LockstepRun::create_peers() {
   threads_.emplace(peers, layout.size(), setup_.threads > 0 ? setup_.threads : usable_cores());
   rounds_.emplace(run_, *topology_, *buffers_, *threads_);
   GOSSAMER_TRY(rounds_->start(layout, model));
-  peers_ = std::vector<LockstepPeer>(peers);
-  return threads_->for_each([&](PeerId rank) { return create_peer(rank, model); });
+  const auto warn = [this](const std::string& warning) { warn_once(warning); };
+  cohort_ = std::make_unique<Cohort>(Cohort{run_, recommend_, length_, *rounds_, log_, warn});
+  cohort_->peers.resize(peers);
+  GOSSAMER_TRY(threads_->for_each([&](PeerId rank) { return create_peer(rank, model); }));
+  std::vector<UpdateStatistics*> statistics;
+  for (const auto& peer : cohort_->peers) statistics.push_back(&peer->statistics());
+  statistics_.emplace(run_.synchronization, std::move(statistics), *threads_);
+  return {};
 }
 
 Result<> LockstepRun::create_peer(PeerId rank, std::span<const float> model) {
-  const TrainerOptions& training = run_.trainer;
-  LockstepPeer& peer = peers_[rank];
   Stream& stream = threads_->stream(rank);
-  GOSSAMER_TRY_ASSIGN(peer.task, tasks_->make(rank));
-  peer.model.assign(model.begin(), model.end());
-  GOSSAMER_TRY_ASSIGN(peer.optimizer, make_optimizer(training.optimizer, model.size(), &stream));
-  if (training.optimizer.lr_scale > 0) peer.optimizer->set_lr_scale(training.optimizer.lr_scale, kAdamBeta2);
-  peer.trainer.emplace(*peer.task, *peer.optimizer, training.optimizer, training.schedule, length_.epochs,
-                       stream, peer.model, length_.steps_per_epoch);
-  peer.checks.emplace(
-      ModelChecks::Setup{.layout = peer.task->layout(),
-                         .stream = stream,
-                         .model = peer.model,
-                         .optimizer = *peer.optimizer,
-                         .corrections = rounds_->norms(rank),
-                         .messages = messages_,
-                         .max_growth = static_cast<double>(run_.max_weight_growth),
-                         .exchanges_gradients = rounds_->traits().exchanges == Exchanges::gradient});
-  return peer.checks->start();
+  GOSSAMER_TRY_ASSIGN(auto task, tasks_->make(rank));
+  GOSSAMER_TRY_ASSIGN(auto optimizer, make_optimizer(run_.trainer.optimizer, model.size(), &stream));
+  cohort_->peers[rank] =
+      std::make_unique<LockstepPeer>(*cohort_, rank, std::move(task), std::move(optimizer), model, stream);
+  return peer_at(rank).start();
 }
 
 Result<SimulationOutcome> LockstepRun::run() {
-  Result<> status;
+  Result<> status = record_start();
+  GOSSAMER_TRY(torch_status());
   sample_curve();
   while (status && step_ < length_.steps) {
     status = take_step();
     GOSSAMER_TRY(torch_status());
     if (status) status = report_->status();
-    if (setup_.on_progress) GOSSAMER_TRY(setup_.on_progress(step_ * peers_.size(), clock_->elapsed()));
+    if (setup_.on_progress) GOSSAMER_TRY(setup_.on_progress(step_ * peer_count(), clock_->elapsed()));
   }
   clock_->finish();
   if (status) status = report_->status();
-  if (status) status = threads_->for_each([this](PeerId rank) { return peers_[rank].checks->finish(step_); });
+  if (status) status = threads_->for_each([this](PeerId rank) { return peer_at(rank).finish(); });
 
   SimulationOutcome outcome;
   if (!status) outcome.error = status.error();
@@ -206,76 +218,119 @@ Result<SimulationOutcome> LockstepRun::run() {
 }
 
 Result<> LockstepRun::take_step() {
+  const bool is_exact = step_ < run_.synchronization.exact_steps;
   GOSSAMER_TRY(compute_gradients());
-  const double lr = peers_.front().trainer->learning_rate();
-  GOSSAMER_TRY_ASSIGN(std::vector<SentPayload> payloads, update_and_exchange(lr));
+  GOSSAMER_TRY_ASSIGN(std::vector<SentPayload> payloads,
+                      update_and_exchange(peer_at(0).trainer().learning_rate()));
   ++step_;
+  GOSSAMER_TRY(exchange_statistics());
+  GOSSAMER_TRY(threads_->for_each([this](PeerId rank) -> Result<> {
+    peer_at(rank).end_step();
+    return step_ == length_.steps ? peer_at(rank).drain() : Result<>();
+  }));
+  if (step_ == run_.synchronization.exact_steps) {
+    GOSSAMER_TRY(rounds_->restart(peer_at(0).model()));
+    log_.info("step {}: the exact start has ended; gossip begins", step_);
+  }
   GOSSAMER_TRY(record());
   sample_curve();
-  clock_->add_step(std::move(payloads));
-  warn_about_distances();
+  time_step(std::move(payloads), is_exact);
+  if (const auto warning =
+          peer_at(0).stability().take_drift_warning(report_->consensus_distance(), peer_at(0).model().size()))
+    report_->warn_about_drift(*warning);
   return {};
 }
 
 Result<> LockstepRun::compute_gradients() {
   const std::uint32_t batches = run_.trainer.gradient_accumulation_steps;
-  const std::uint64_t first = step_ * batches;
   for (std::uint32_t index = 0; index < batches; ++index) {
     if (torch_) {
-      for (LockstepPeer& peer : peers_) peer.trainer->request_batch(first, index);
+      for (const auto& peer : cohort_->peers) peer->trainer().request_batch(step_ * batches, index);
       torch_->complete_all();
     }
-    GOSSAMER_TRY(threads_->for_each([&](PeerId rank) -> Result<> {
-      LockstepPeer& peer = peers_[rank];
-      if (index == 0) peer.loss = 0;
-      peer.loss += peer.trainer->add_batch(first, index);
-      if (index + 1 < batches) return {};
-      peer.trainer->divide_gradient(batches);
-      peer.loss /= batches;
-      peer.interval_loss += peer.loss;
-      if (!std::isfinite(peer.loss)) return diverged_loss(step_, peer.loss);
-      return {};
-    }));
+    GOSSAMER_TRY(threads_->for_each([&](PeerId rank) { return peer_at(rank).add_batch(index); }));
   }
   return {};
 }
 
+// Returns the payloads of the step's round.
 Result<std::vector<SentPayload>> LockstepRun::update_and_exchange(double lr) {
-  const std::uint64_t step = step_ + 1;
-  const bool exchanges_gradients = rounds_->traits().exchanges == Exchanges::gradient;
-  const bool mixes_models = !exchanges_gradients && run_.synchronization.exchanges_after(step);
+  const auto published = [this](PeerId rank) { return peer_at(rank).published(); };
+  const bool is_exact = step_ < run_.synchronization.exact_steps;
   std::vector<SentPayload> payloads;
-  if (exchanges_gradients) {
-    const auto gradient = [this](PeerId rank) { return peers_[rank].trainer->gradient(); };
-    GOSSAMER_TRY(threads_->for_each([&](PeerId rank) -> Result<> {
-      rounds_->correct_gradient(rank, gradient(rank), lr);
-      return {};
+  if (!is_exact && rounds_->traits().exchanges == Exchanges::model) {
+    GOSSAMER_TRY(threads_->for_each([this](PeerId rank) -> Result<> {
+      GOSSAMER_TRY(peer_at(rank).prepare_gradient());
+      return peer_at(rank).update();
     }));
-    GOSSAMER_TRY_ASSIGN(payloads, rounds_->run(gradient, lr));
+    if (!run_.synchronization.exchanges_after(step_ + 1)) return payloads;
+    return rounds_->run(published, lr);
   }
-  GOSSAMER_TRY(threads_->for_each([&](PeerId rank) -> Result<> {
-    LockstepPeer& peer = peers_[rank];
-    if (!exchanges_gradients) rounds_->correct_gradient(rank, peer.trainer->gradient(), lr);
-    peer.trainer->apply_gradient();
-    GOSSAMER_TRY(peer.checks->check_update());
-    if (mixes_models) GOSSAMER_TRY(peer.checks->begin_round(step));
-    return peer.checks->end_step(step);
-  }));
-  if (!mixes_models) return payloads;
-  return rounds_->run([this](PeerId rank) { return std::span(peers_[rank].model); }, lr);
+
+  GOSSAMER_TRY(threads_->for_each([this](PeerId rank) { return peer_at(rank).prepare_gradient(); }));
+  if (is_exact) {
+    std::vector<std::span<float>> gradients;
+    for (PeerId rank = 0; rank < peer_count(); ++rank) gradients.push_back(published(rank));
+    average_gradients(threads_->stream(0), run_, gradients);
+  } else {
+    GOSSAMER_TRY_ASSIGN(payloads, rounds_->run(published, lr));
+  }
+  GOSSAMER_TRY(threads_->for_each([this](PeerId rank) { return peer_at(rank).update(); }));
+  return payloads;
+}
+
+Result<> LockstepRun::exchange_statistics() {
+  std::uint64_t spike_bytes = 0;
+  for (const auto& peer : cohort_->peers) spike_bytes += peer->take_spike_bytes();
+  GOSSAMER_TRY_ASSIGN(const LockstepStatistics::Traffic sums, statistics_->exchange(step_, spike_bytes));
+  if (sums.bytes > 0) clock_->add_statistics(sums.bytes, sums.latencies, sums.age, sums.precedes_exchange);
+  return {};
+}
+
+// A peer that waits for its round holds up the others, and they follow its remedy within a few steps.
+void LockstepRun::time_step(std::vector<SentPayload> payloads, bool is_exact) {
+  if (is_exact)
+    clock_->add_exact_step();
+  else if (run_.overlap == Overlap::delayed &&
+           std::ranges::all_of(cohort_->peers, &LockstepPeer::delays_round))
+    clock_->add_delayed_step(std::move(payloads));
+  else
+    clock_->add_step(std::move(payloads));
 }
 
 // Evaluates each peer's model on at most `samples` test samples, or on all if that is 0.
 Result<> LockstepRun::evaluate_each(const std::function<void(PeerId, const Evaluation&)>& use,
                                     std::uint64_t samples) {
   const auto evaluate = [&](PeerId rank) {
-    LockstepPeer& peer = peers_[rank];
-    use(rank, peer.task->evaluate(threads_->stream(rank), peer.model, samples));
-    return peer.task->status();
+    LockstepPeer& peer = peer_at(rank);
+    use(rank, peer.task().evaluate(threads_->stream(rank), peer.model(), samples));
+    return peer.task().status();
   };
   if (!torch_) return threads_->for_each(evaluate);
-  for (LockstepPeer& peer : peers_) peer.task->request_evaluation(peer.model, samples);
+  for (const auto& peer : cohort_->peers) peer->task().request_evaluation(peer->model(), samples);
   return threads_->for_each_in_turn(evaluate);
+}
+
+Result<> LockstepRun::add_evaluations(std::vector<messages::Record>& records) {
+  const auto add = [&](PeerId rank, const Evaluation& evaluation) {
+    records[rank].record.test_loss = evaluation.loss;
+    records[rank].record.accuracy = evaluation.accuracy;
+    records[rank].record.scalars.insert(evaluation.scalars.begin(), evaluation.scalars.end());
+  };
+  return evaluate_each(add, live_samples(peer_count()));
+}
+
+Result<> LockstepRun::record_start() {
+  if (run_.report.evaluate_every_epochs == 0) return {};
+  std::vector<messages::Record> records(peer_count());
+  for (messages::Record& each : records) {
+    each.record.learning_rate = kUnknown;
+    each.record.samples_per_s = kUnknown;
+    each.record.logged_only = true;
+  }
+  GOSSAMER_TRY(add_evaluations(records));
+  report_->add_records(std::move(records));
+  return {};
 }
 
 Result<> LockstepRun::record() {
@@ -283,24 +338,21 @@ Result<> LockstepRun::record() {
   if (!is_last && !intervals_->due(step_)) return {};
   const std::uint64_t previous = std::exchange(last_record_step_, step_);
   const bool has_corrections = rounds_->completed() > 0 && rounds_->traits().exchanges == Exchanges::model;
-  const OptimizerOptions& optimizer = run_.trainer.optimizer;
 
-  std::vector<messages::Record> records(peers_.size());
+  std::vector<messages::Record> records(peer_count());
   GOSSAMER_TRY(threads_->for_each([&](PeerId rank) -> Result<> {
-    LockstepPeer& peer = peers_[rank];
+    LockstepPeer& peer = peer_at(rank);
     IntervalRecord& record = records[rank].record;
     record = {.peer = rank,
               .step = step_,
               .round = rounds_->completed(),
               .epoch = length_.epoch_at(step_),
-              .loss = std::exchange(peer.interval_loss, 0.) / static_cast<double>(step_ - previous),
-              .learning_rate = peer.trainer->learning_rate(),
+              .learning_rate = peer.trainer().learning_rate(),
               .staleness = rounds_->staleness(rank)};
     if (has_corrections) record.correction_norm = std::sqrt(rounds_->norms(rank).squared_norm());
-    if (optimizer.name == "adamw")
-      record.scalars["lr_scale"] = optimizer.lr_scale > 0 ? optimizer.lr_scale : 1;
+    peer.end_interval(record);
     SketchQueue sketches(nullptr);
-    GOSSAMER_TRY(sketches.push(std::span(peer.model), mix_seed(run_.seeds.exchange, step_)));
+    GOSSAMER_TRY(sketches.push(std::span(peer.model()), mix_seed(run_.seeds.exchange, step_)));
     GOSSAMER_TRY_ASSIGN(SketchQueue::Sketches ready, sketches.take(/*wait=*/true));
     records[rank].sketch = std::move(ready.front());
     return {};
@@ -309,12 +361,7 @@ Result<> LockstepRun::record() {
   const bool evaluates =
       is_last ? run_.report.evaluate_every_epochs > 0
               : is_evaluation_due(run_.report, length_.epoch_at(step_), length_.epoch_at(previous));
-  const auto add_evaluation = [&](PeerId rank, const Evaluation& evaluation) {
-    records[rank].record.test_loss = evaluation.loss;
-    records[rank].record.accuracy = evaluation.accuracy;
-    records[rank].record.scalars.insert(evaluation.scalars.begin(), evaluation.scalars.end());
-  };
-  if (evaluates) GOSSAMER_TRY(evaluate_each(add_evaluation, live_samples(peers_.size())));
+  if (evaluates) GOSSAMER_TRY(add_evaluations(records));
   report_->add_records(std::move(records));
   return {};
 }
@@ -323,30 +370,25 @@ Result<> LockstepRun::record() {
 void LockstepRun::sample_curve() {
   if (setup_.curve_points == 0) return;
   const std::uint64_t index = step_ / std::max<std::uint64_t>(1, length_.steps / setup_.curve_points);
-  const bool is_settled = !setup_.evaluate_curve || step_ == 0 || step_ == length_.steps ||
-                          run_.synchronization.exchanges_after(step_);
+  const bool is_settled = !setup_.evaluate_curve || step_ <= run_.synchronization.exact_steps ||
+                          step_ == length_.steps || run_.synchronization.exchanges_after(step_);
   if (index < next_point_ || !is_settled) return;
   next_point_ = index + 1;
   CurvePoint point{.step = step_};
   if (setup_.evaluate_curve) evaluator_->evaluate_point(models(), point);
+  for (const auto& peer : cohort_->peers) peer->recent_loss().end_interval();
   report_->add_point(point);
 }
 
-void LockstepRun::warn_about_distances() {
-  const auto is_growing = [](LockstepPeer& peer) { return peer.checks->monitor().is_growing(); };
-  if (!has_warned_about_growth_ && std::ranges::any_of(peers_, is_growing)) {
-    has_warned_about_growth_ = true;
-    log_.warn("{}", messages_.growth_warning());
-  }
-  DivergenceMonitor& monitor = peers_.front().checks->monitor();
-  monitor.observe_consensus(report_->consensus_distance());
-  if (monitor.is_drifting() && !std::exchange(has_warned_about_drift_, true))
-    report_->warn_about_drift(messages_.drift_warning(step_));
+// Many peers find the same.
+void LockstepRun::warn_once(const std::string& warning) {
+  const std::scoped_lock lock(warnings_mutex_);
+  if (warnings_.insert(warning).second) log_.warn("{}", warning);
 }
 
 std::vector<PeerModel> LockstepRun::models() const {
   std::vector<PeerModel> all;
-  for (const LockstepPeer& peer : peers_) all.push_back(peer.view());
+  for (const auto& peer : cohort_->peers) all.push_back(peer->view());
   return all;
 }
 
@@ -358,7 +400,7 @@ Result<> LockstepRun::save_model(const std::string& file, Task& task, std::span<
 
 Result<> LockstepRun::save_local_models() {
   return threads_->for_each([this](PeerId rank) {
-    return save_model(model_file_name(rank), *peers_[rank].task, peers_[rank].model);
+    return save_model(model_file_name(rank), peer_at(rank).task(), peer_at(rank).model());
   });
 }
 
@@ -373,15 +415,15 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
   outcome.consensus_distance = result.consensus_distance;
   outcome.curve = report_->curve();
 
-  std::vector<PeerSummary> summaries(peers_.size());
+  std::vector<PeerSummary> summaries(peer_count());
   const auto summarize = [&](PeerId rank, const Evaluation& evaluation) {
     summaries[rank] = {.peer = rank,
                        .steps = step_,
                        .rounds = rounds_->completed(),
-                       .samples = peers_[rank].task->samples(),
+                       .samples = peer_at(rank).task().samples(),
                        .loss = evaluation.loss,
                        .accuracy = evaluation.accuracy,
-                       .distance = result.distance_from(peers_[rank].model),
+                       .distance = result.distance_from(peer_at(rank).model()),
                        .scalars = evaluation.scalars};
     report_->add_costs(summaries[rank]);
   };
@@ -396,7 +438,7 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
     peer.scalars = summary.scalars;
     peer.succeeded = !outcome.error;
     outcome.seconds = std::max(outcome.seconds, summary.wall_s);
-    outcome.train_loss += peers_[summary.peer].loss / static_cast<double>(peers_.size());
+    outcome.train_loss += peer_at(summary.peer).recent_loss().mean() / static_cast<double>(peer_count());
   }
   if (rounds_->completed() > 0)
     outcome.seconds_per_round = outcome.seconds / static_cast<double>(rounds_->completed());
@@ -414,7 +456,7 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
                         report_->finish(std::move(summaries), result.evaluation, server));
     outcome.summary.speedup_estimate = written.speedup_estimate;
   }
-  for (LockstepPeer& peer : peers_) outcome.models.push_back(std::move(peer.model));
+  for (const auto& peer : cohort_->peers) outcome.models.push_back(std::move(peer->model()));
   return {};
 }
 

@@ -1,9 +1,10 @@
 // Simulates a synchronous run without faults one step of all peers at a time.
 //
 // The peers' values do not depend on when their messages arrive, so nothing of the production protocol is
-// needed. The trainers and the mixers (rounds.h) compute bitwise the weights of simulate(), on all
+// needed. The peers (peer.h) and their mixers (rounds.h) compute bitwise the weights of simulate(), on all
 // cores, and a StepClock (step_clock.h) derives the times from the sizes of their payloads. The start of the
-// job and the final average take no time and send nothing.
+// job and the final average take no time and send nothing. Nor are links probed: the plan is predicted
+// (simulator/predicted_plan.h).
 #pragma once
 
 #include <string>

@@ -8,6 +8,7 @@
 #include "runtime/config/composition.h"
 #include "simulator/lockstep/connections.h"
 #include "simulator/lockstep/lockstep.h"
+#include "simulator/predicted_plan.h"
 #include "topologies/topology_spec.h"
 
 namespace gossamer::sim {
@@ -25,22 +26,20 @@ bool has_test_hooks(const SimulationSetup& setup) {
          setup.observer != nullptr;
 }
 
-// A step must consist of a computation, and of at most one round for which it waits.
+// A step must consist of a computation, and of at most one exchange, which all peers complete.
 std::string_view obstacle_in_exchange(const RunConfig& run) {
   const SynchronizationOptions& schedule = run.synchronization;
   if (schedule.mode != Synchronization::sync) return "is not synchronous";
-  if (run.tuned) return "has a tuned preset";
   if (run.membership.mode != MembershipMode::fixed) return "is elastic";
   if (run.topology.peers < 2) return "has only one peer";
   if (schedule.backup_workers > 0) return "has backup workers";
-  if (schedule.exact_steps > 0) return "has an exact start";
-  if (schedule.fragments > 1) return "exchanges fragments";
-  if (run.overlap != Overlap::none || run.mixing.order != MixingOrder::adapt_then_combine)
-    return "overlaps its exchanges with its steps";
+  if (schedule.fragments > 1 || !run.replayed_fragments.empty()) return "exchanges fragments";
+  if (run.overlap != Overlap::none && run.overlap != Overlap::delayed)
+    return "overlaps its exchanges with its backward pass";
   return {};
 }
 
-// Nothing but the rounds may pass between the peers.
+// Nothing but the rounds and the update rule's statistics may pass between the peers.
 std::string_view obstacle_in_training(const RunConfig& run) {
   const TrainerOptions& training = run.trainer;
   if (run.balance.enabled()) return "balances its batches";
@@ -48,9 +47,6 @@ std::string_view obstacle_in_training(const RunConfig& run) {
   if (training.adapt_every > 0) return "adapts its local steps";
   if (training.time > Duration::zero()) return "has a time limit";
   if (!training.start_from.empty()) return "starts from a checkpoint";
-  if (training.optimizer.clip > 0) return "clips its gradients";
-  const bool estimates_scale = training.optimizer.lr_scale == 0 && max_lr_scale(run, run.topology.peers) > 1;
-  if (training.optimizer.name == "adamw" && estimates_scale) return "estimates a scale for AdamW's rate";
   return {};
 }
 
@@ -77,11 +73,6 @@ std::string_view obstacle_in_timing(const RunConfig& run, const NetworkOptions& 
   constexpr int kLatenciesPerStep = 10;
   if (run.buffer_mib > 0) return "sets buffer_mib";
   const bool is_limited = has_bandwidth_limit(network);
-  // Some peers are then always late. How long the engine holds their payloads back depends on the round trips
-  // that it has happened to measure, which can change the time of a round by a third.
-  const bool is_unequal = run.trainer.straggler.factor != 1 || !network.stragglers.empty() ||
-                          !network.racks.empty() || !network.links.empty();
-  if (is_limited && is_unequal) return "has unequal peers or links, and a limited bandwidth";
   const bool is_slow = is_limited || kLatenciesPerStep * network.latency.mean() > network.compute.mean();
   if (is_slow && draws_directed_graphs(run)) return "draws a directed graph in each round, on a slow network";
   return {};
@@ -99,6 +90,9 @@ std::string obstacle_to_lockstep(const SimulationSetup& setup) {
     if (!obstacle.empty()) return fmt::format("the run {}", obstacle);
   if (const std::string_view obstacle = obstacle_in_network(setup.network); !obstacle.empty())
     return fmt::format("the network has {}", obstacle);
+  if (!setup.run.open.fragments) return {};
+  const Result<RunConfig> planned = planned_run(setup);  // the simulation reports its error
+  if (planned && planned->open.fragments) return "the run exchanges fragments";
   return {};
 }
 

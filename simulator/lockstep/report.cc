@@ -22,8 +22,6 @@ LockstepReport::LockstepReport(const Setup& setup)
       peers_(setup.topology.peer_count()),
       aggregator_(setup.run, setup.topology, setup.parameters, setup.log, setup.out, kLockstepTransport),
       last_record_seconds_(peers_) {
-  for (PeerId peer = 0; peer < peers_; ++peer)
-    last_start_ = std::max(last_start_, setup.clock.costs(peer).started);
   if (find_algorithm(setup.run.algorithm)->exchanges != Exchanges::model) return;
   estimate_.emplace(0, [&costs = setup.clock.costs(0)] {
     return SpeedupEstimate::Counters{static_cast<double>(costs.bytes_sent), seconds(costs.waited)};
@@ -34,6 +32,9 @@ Result<> LockstepReport::open() { return aggregator_.open(RecordWriter::Start::f
 
 void LockstepReport::add_records(std::vector<messages::Record> records) {
   const std::uint64_t step = records.front().record.step;
+  if (step == 0) return write(std::move(records));
+  const auto& scalars = records.front().record.scalars;
+  if (estimate_ && scalars.contains("agreement")) estimate_->set_agreement(scalars.at("agreement"));
   records_[step] = {std::move(records), step - std::exchange(last_record_step_, step), peers_};
 }
 
@@ -44,7 +45,7 @@ void LockstepReport::add_point(const CurvePoint& point) {
 
 void LockstepReport::time_step(PeerId peer, std::uint64_t steps) {
   time_record(peer, steps);
-  time_point(steps);
+  time_point(peer, steps);
   if (peer != 0 || !estimate_) return;
   const PeerCosts& costs = setup_.clock.costs(peer);
   const Duration computed = costs.computed - std::exchange(estimated_compute_, costs.computed);
@@ -75,15 +76,15 @@ void LockstepReport::time_record(PeerId peer, std::uint64_t step) {
   write(std::move(records_.extract(found).mapped().records));
 }
 
-// A point has the time at which the slowest peer completes its step.
-void LockstepReport::time_point(std::uint64_t step) {
+void LockstepReport::time_point(PeerId peer, std::uint64_t step) {
   const auto found = points_.find(step);
-  if (found == points_.end() || --found->second.untimed > 0) return;
-  CurvePoint& point = curve_.emplace_back(points_.extract(found).mapped().point);
-  point.seconds = seconds(setup_.clock.elapsed() - last_start_);
-  const double share = 1 / static_cast<double>(peers_);
-  for (PeerId peer = 0; peer < peers_; ++peer)
-    point.bytes_per_peer += static_cast<double>(setup_.clock.costs(peer).bytes_sent) * share;
+  if (found == points_.end()) return;
+  CurvePoint& point = found->second.point;
+  const PeerCosts& costs = setup_.clock.costs(peer);
+  point.seconds = std::max(point.seconds, seconds(costs.elapsed()));
+  point.bytes_per_peer += static_cast<double>(costs.bytes_sent) / static_cast<double>(peers_);
+  point.bytes_received_per_peer += static_cast<double>(costs.bytes_received) / static_cast<double>(peers_);
+  if (--found->second.untimed == 0) curve_.push_back(std::move(points_.extract(found).mapped().point));
 }
 
 void LockstepReport::write(std::vector<messages::Record> records) {
@@ -144,8 +145,8 @@ Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const 
     verdict += "\n" + describe_bottleneck(speeds, {}, hosts, /*is_asynchronous=*/false, imbalance.empty());
     verdict += "\n" + estimate_->details();
   }
-  return aggregator_.finish(average, server, setup_.samples_per_step.front(), 0, verdict, "", accounts(),
-                            imbalance);
+  return aggregator_.finish(average, server, setup_.samples_per_step.front(), 0, verdict, setup_.plan,
+                            accounts(), imbalance);
 }
 
 }  // namespace gossamer::sim

@@ -38,6 +38,7 @@ class LockstepReport {
     std::size_t parameters = 0;
     std::uint64_t steps = 0;
     std::vector<std::size_t> samples_per_step;  // by rank
+    std::string plan = {};                      // see RunSummary
   };
 
   // All that `setup` refers to must outlive this object.
@@ -81,7 +82,7 @@ class LockstepReport {
   };
 
   void time_record(PeerId peer, std::uint64_t step);
-  void time_point(std::uint64_t step);
+  void time_point(PeerId peer, std::uint64_t step);
   void write(std::vector<messages::Record> records);
   std::map<PeerId, StatusReport> describe_speeds() const;
   Accounts accounts() const;
@@ -94,7 +95,6 @@ class LockstepReport {
   std::vector<double> last_record_seconds_;       // by rank
   std::map<std::uint64_t, PendingPoint> points_;  // by step
   std::vector<CurvePoint> curve_;
-  Duration last_start_{};                    // of any peer
   std::optional<SpeedupEstimate> estimate_;  // of rank 0
   Duration estimated_compute_{};             // its PeerCosts::computed after the previous step
   LossTrend loss_trend_;

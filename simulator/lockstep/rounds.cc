@@ -6,9 +6,8 @@
 #include <utility>
 
 #include "base/check.h"
-#include "gossip/chunk_store.h"
+#include "gossip/chunk_result.h"
 #include "gossip/chunked_mixer.h"
-#include "kernels/vector.h"
 #include "runtime/config/composition.h"
 #include "simulator/lockstep/dense_mixing.h"
 
@@ -18,6 +17,7 @@ LockstepRounds::LockstepRounds(const ExchangeOptions& options, const Topology& t
                                const BufferPlan& plan, PeerThreads& threads)
     : options_(options),
       topology_(topology),
+      plan_(plan),
       chunks_(plan.chunks(0)),
       threads_(threads),
       uses_graph_(find_algorithm(options.algorithm)->uses_graph) {}
@@ -43,12 +43,42 @@ Result<> LockstepRounds::start(const Layout& layout, std::span<const float> mode
       setup.layout = &chunk.layout;
       return compose_mixer(options_, setup);
     };
-    GOSSAMER_TRY_ASSIGN(members_[rank].mixer, make_chunked_mixer(chunks_, make, fragment_schedule(options_)));
-    members_[rank].mixer->start(model);
+    Member& member = members_[rank];
+    GOSSAMER_TRY_ASSIGN(member.mixer, make_chunked_mixer(chunks_, make, fragment_schedule(options_)));
+    member.setup = {.self = rank,
+                    .peers = members_.size(),
+                    .vector_size = layout.size(),
+                    .trainer_waits = plan_.in_place(),
+                    .blocking_hops = options_.mixing.blocking_hops,
+                    .lends_snapshots = plan_.has_large_chunks()};
+    member.snapshots = std::make_unique<SnapshotStore>(member.setup, member.mixer->traits(), 0, layout.size(),
+                                                       chunks_, threads_.stream(rank), group.pool);
+    member.round.exchanges.resize(chunks_.size());
     return {};
   }));
   traits_ = members_.front().mixer->traits();
-  return {};
+  blocking_hops_ = plan_.in_place() ? traits_.hops : options_.mixing.blocking_hops;
+  return restart(model);
+}
+
+Result<> LockstepRounds::restart(std::span<const float> model) {
+  return threads_.for_each([&](PeerId rank) -> Result<> {
+    members_[rank].mixer->start(model);
+    return {};
+  });
+}
+
+void LockstepRounds::apply(PeerId peer, std::span<float> vector) {
+  Member& member = members_[peer];
+  if (member.snapshots->correction_ready()) member.norms.corrections_applied();
+  member.snapshots->apply(vector, round_);
+}
+
+std::vector<VectorSegment> LockstepRounds::prepare_lookahead(PeerId peer, std::span<float> model,
+                                                             std::span<const MomentumRange> momentum) {
+  Member& member = members_[peer];
+  if (member.snapshots->correction_ready()) member.norms.corrections_applied();
+  return member.snapshots->prepare_lookahead(model, momentum, round_);
 }
 
 void LockstepRounds::correct_gradient(PeerId peer, std::span<float> gradient, double learning_rate) {
@@ -63,12 +93,16 @@ Result<std::vector<SentPayload>> LockstepRounds::run(const Vectors& vectors, dou
       return {};
     }));
   }
-  const bool is_dense = is_dense_average();
-  for (std::uint32_t chunk = 0; chunk < chunks_.size(); ++chunk)
-    GOSSAMER_TRY(is_dense ? average_chunk(chunk, vectors) : run_chunk(chunk, vectors, learning_rate));
+  if (is_dense_average()) {
+    for (std::uint32_t chunk = 0; chunk < chunks_.size(); ++chunk)
+      GOSSAMER_TRY(average_chunk(chunk, vectors));
+  } else {
+    GOSSAMER_TRY(run_hops(0, blocking_hops_, vectors, learning_rate));
+    GOSSAMER_TRY(run_hops(blocking_hops_, traits_.hops, vectors, learning_rate));
+  }
   for (Member& member : members_) {
     GOSSAMER_TRY(member.norms.read());
-    member.norms.corrections_applied();
+    if (plan_.in_place()) member.norms.corrections_applied();
   }
   ++round_;
   const std::size_t usual_count = sent_.size();
@@ -78,7 +112,7 @@ Result<std::vector<SentPayload>> LockstepRounds::run(const Vectors& vectors, dou
 }
 
 void LockstepRounds::choose_edges(PeerId rank) {
-  std::vector<Neighbourhood>& hops = members_[rank].hops;
+  std::vector<Neighbourhood>& hops = members_[rank].round.hops;
   hops.resize(traits_.hops);
   for (std::uint32_t hop = 0; uses_graph_ && hop < traits_.hops; ++hop)
     hops[hop] = topology_.at(round_ * traits_.hops + hop, rank);
@@ -86,9 +120,9 @@ void LockstepRounds::choose_edges(PeerId rank) {
 
 bool LockstepRounds::is_dense_average() const {
   constexpr std::size_t kMinMeanDegree = 16;
-  if (traits_.hops > 1 || !only_averages_models(options_)) return false;
+  if (traits_.hops > 1 || blocking_hops_ == 0 || !only_averages_models(options_)) return false;
   std::size_t edges = 0;
-  for (const Member& member : members_) edges += member.hops.front().in.size();
+  for (const Member& member : members_) edges += member.round.hops.front().in.size();
   return edges >= kMinMeanDegree * members_.size();
 }
 
@@ -98,11 +132,13 @@ Result<> LockstepRounds::average_chunk(std::uint32_t chunk, const Vectors& vecto
   std::vector<DenseRow> rows;
   for (PeerId rank = 0; rank < members_.size(); ++rank) {
     Member& member = members_[rank];
-    const Neighbourhood& edges = member.hops.front();
+    const Neighbourhood& edges = member.round.hops.front();
     rows.push_back(
         {vectors(rank).subspan(part.offset, part.layout.size()), edges.in, member.norms.accumulator(chunk)});
     member.norms.mark_accumulated(chunk);
     note_senders(member, edges.in, &Edge::peer);
+    for (const Edge& edge : edges.in)
+      member.heard_stage = std::max(member.heard_stage, members_[edge.peer].announced_stage);
     for (const Edge& edge : edges.out)
       sent_.push_back({.from = rank, .to = edge.peer, .chunk = chunk, .bytes = bytes});
   }
@@ -111,30 +147,53 @@ Result<> LockstepRounds::average_chunk(std::uint32_t chunk, const Vectors& vecto
   return {};
 }
 
-Result<> LockstepRounds::run_chunk(std::uint32_t chunk, const Vectors& vectors, double learning_rate) {
-  GOSSAMER_TRY(
-      threads_.for_each([&](PeerId rank) { return begin_chunk(rank, chunk, vectors(rank), learning_rate); }));
-  while (deliver(chunk)) GOSSAMER_TRY(threads_.for_each([this](PeerId rank) { return receive(rank); }));
-  for (const Member& member : members_)
-    GOSSAMER_CHECK(member.is_done && member.inbox.empty(), "the peers' plans of a round do not match");
+// Runs either the blocking hops or the delayed ones.
+Result<> LockstepRounds::run_hops(std::uint32_t first, std::uint32_t end, const Vectors& vectors,
+                                  double learning_rate) {
+  if (first == end) return {};
+  for (std::uint32_t chunk = 0; chunk < chunks_.size(); ++chunk) {
+    GOSSAMER_TRY(threads_.for_each([&](PeerId rank) {
+      if (chunk == 0) begin_hops(rank, first, end, vectors(rank), learning_rate);
+      return begin_chunk(rank, chunk);
+    }));
+    while (deliver(chunk)) GOSSAMER_TRY(threads_.for_each([this](PeerId rank) { return receive(rank); }));
+    for (const Member& member : members_)
+      GOSSAMER_CHECK(member.is_done && member.inbox.empty(), "the peers' plans of a round do not match");
+  }
   return {};
 }
 
-Result<> LockstepRounds::begin_chunk(PeerId rank, std::uint32_t chunk, std::span<float> vector,
-                                     double learning_rate) {
+void LockstepRounds::begin_hops(PeerId rank, std::uint32_t first, std::uint32_t end, std::span<float> vector,
+                                double learning_rate) {
   Member& member = members_[rank];
-  member.info = {.round = round_,
-                 .self = rank,
-                 .peers = members_.size(),
-                 .edges = &member.hops.front(),
-                 .learning_rate = learning_rate,
-                 .chunk = chunk,
-                 .later_hops = std::span(member.hops).subspan(1),
-                 .squared_norm = member.norms.accumulator(chunk)};
-  member.values = vector.subspan(chunks_[chunk].offset, chunks_[chunk].layout.size());
-  member.phase = 0;
+  OpenRound& round = member.round;
+  round.in_place = first < blocking_hops_;
+  round.info = {.round = round_,
+                .self = rank,
+                .peers = members_.size(),
+                .edges = &round.hops[first],
+                .learning_rate = learning_rate};
+  round.info.later_hops = std::span(round.hops).subspan(first + 1, end - first - 1);
+  round.info.first_hop = static_cast<Phase>(first);
+  if (first == 0) member.phase = 0;
+  if (round.in_place) return member.snapshots->borrow(vector);
+  member.norms.blocking_hops_applied();
+  member.snapshots->take(round, vector);
+}
+
+Result<> LockstepRounds::begin_chunk(PeerId rank, std::uint32_t chunk) {
+  Member& member = members_[rank];
+  ChunkExchange& exchange = member.round.exchanges[chunk];
+  exchange.in_place = member.round.in_place;
+  exchange.info = member.round.info;
+  exchange.info.chunk = chunk;
+  exchange.info.squared_norm = member.norms.accumulator(chunk);
+  if (member.setup.lends_snapshots) member.snapshots->lend(exchange, round_ + 1);
+  member.exchange = &exchange;
   member.is_done = false;
-  return set_plan(rank, member.mixer->begin(threads_.stream(rank), member.info, member.values));
+  Scratch placeholder = member.snapshots->temporary(chunk);
+  const std::span<const float> values = member.snapshots->initial_values(exchange, placeholder);
+  return set_plan(rank, member.mixer->begin(threads_.stream(rank), exchange.info, values));
 }
 
 // Encodes the payloads of a phase, and ends the chunk if the phase awaits nothing.
@@ -150,21 +209,24 @@ Result<> LockstepRounds::set_plan(PeerId rank, Plan plan) {
       (*free)->memory = AlignedBuffer<std::byte>(aligned(member.mixer->payload_capacity()));
     }
     Encoding& encoding = **free;
-    GOSSAMER_TRY_ASSIGN(const Encoded encoded, member.mixer->encode(threads_.stream(rank), member.info, what,
-                                                                    encoding.memory.span()));
+    GOSSAMER_TRY_ASSIGN(
+        const Encoded encoded,
+        member.mixer->encode(threads_.stream(rank), member.exchange->info, what, encoding.memory.span()));
     encoding.header = {.codec = static_cast<std::uint8_t>(encoded.codec),
+                       .unstable = member.announced_stage,
                        .sender = rank,
                        .phase = what.phase,
                        .kind = what.kind,
                        .round = round_,
                        .count = encoded.count,
                        .used = encoded.used};
+    encoding.hop = what.hop;
     encoding.readers = what.to.size();
     encoding.to = std::move(what.to);
     member.outbox.push_back(&encoding);
   }
   member.plan = std::move(plan);
-  if (member.plan.await.empty() && !member.plan.continues) apply_result(rank);
+  if (member.plan.await.empty() && !member.plan.continues) collect_result(rank);
   return {};
 }
 
@@ -182,8 +244,12 @@ bool LockstepRounds::deliver(std::uint32_t chunk) {
       const PayloadHeader& header = encoding->header;
       for (const PeerId to : encoding->to) {
         members_[to].inbox.push_back({{header.sender, header.phase}, encoding, sent_.size()});
-        sent_.push_back(
-            {.from = header.sender, .to = to, .chunk = chunk, .sent_in = member.phase, .bytes = header.used});
+        sent_.push_back({.from = header.sender,
+                         .to = to,
+                         .chunk = chunk,
+                         .sent_in = member.phase,
+                         .bytes = header.used,
+                         .hop = encoding->hop});
       }
     }
     member.outbox.clear();
@@ -210,6 +276,7 @@ Result<> LockstepRounds::receive(PeerId rank) {
     arrivals.push_back({received.key.from, encoding.header, bytes});
     sent_[received.index].used_in = member.phase;
     member.used.push_back(&encoding);
+    member.heard_stage = std::max(member.heard_stage, encoding.header.unstable);
     return true;
   });
   note_senders(member, arrivals, &Arrival::from);
@@ -221,33 +288,26 @@ Result<> LockstepRounds::receive(PeerId rank) {
 Result<> LockstepRounds::mix(PeerId rank, std::span<const Arrival> arrivals) {
   Member& member = members_[rank];
   Stream& stream = threads_.stream(rank);
-  if (!traits_.mixes_in_one_pass) {
-    GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->arrived(stream, member.info, arrivals));
+  ChunkExchange& exchange = *member.exchange;
+  if (!exchange.in_place || !traits_.mixes_in_one_pass) {
+    GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->arrived(stream, exchange.info, arrivals));
     return set_plan(rank, std::move(plan));
   }
-  GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->mix(stream, member.info, arrivals, member.values));
+  GOSSAMER_TRY_ASSIGN(Plan plan, member.mixer->mix(stream, exchange.info, arrivals,
+                                                   member.snapshots->in_place_values(exchange)));
   if (!plan.send.empty() || !plan.await.empty() || plan.continues) return set_plan(rank, std::move(plan));
-  member.norms.mark_accumulated(member.info.chunk);
+  member.norms.mark_accumulated(exchange.info.chunk);
   member.is_done = true;
   return {};
 }
 
-void LockstepRounds::apply_result(PeerId rank) {
+void LockstepRounds::collect_result(PeerId rank) {
   Member& member = members_[rank];
-  Stream& stream = threads_.stream(rank);
-  Scratch add(groups_[threads_.group_of(rank)].pool, &stream, member.values.size());
-  const Affine affine = member.mixer->result(stream, member.info, add.span()).value();
-  const bool needs_measuring = !affine.squared_norm && !affine.norm_accumulated;
-  if (needs_measuring && affine.a == 1) {
-    add_correction(stream, {add.span()}, member.values, member.values, member.info.squared_norm);
-  } else {
-    if (needs_measuring) add_correction(stream, {add.span()}, {}, {}, member.info.squared_norm);
-    affine_apply(stream, affine.a, add.span(), member.values);
-  }
-  if (affine.squared_norm)
-    member.norms.set(member.info.chunk, *affine.squared_norm);
+  const ChunkResult result{*member.mixer, threads_.stream(rank), *member.snapshots, member.norms};
+  if (member.setup.lends_snapshots && !member.exchange->in_place)
+    result.collect_lent_snapshot(*member.exchange);
   else
-    member.norms.mark_accumulated(member.info.chunk);
+    result.collect(*member.exchange, /*rounds_overlap=*/false, round_ + 1);
   member.is_done = true;
 }
 

@@ -1,106 +1,62 @@
 #include "simulator/lockstep/step_clock.h"
 
 #include <algorithm>
+#include <bit>
 #include <deque>
-#include <numeric>
+#include <map>
 #include <optional>
 #include <span>
-#include <tuple>
 #include <utility>
 
 #include "base/check.h"
-#include "gossip/round_pacer.h"
 #include "simulator/events.h"
 #include "simulator/lockstep/connections.h"
+#include "simulator/lockstep/timed_exchange.h"
 #include "simulator/step_times.h"
 
 namespace gossamer::sim {
 namespace {
 
-using Payloads = std::span<TimedPayload* const>;
+// A reduction on the control plane, whose result exists once all peers have contributed.
+struct TimedReduction {
+  std::size_t missing = 0;
+  // Rank 0 collects the values and returns the result, as in ControlAllReduce.
+  bool has_coordinator = false;
+  Time complete = {};
+  std::vector<PeerId> waiting = {};
+};
 
-// The payloads of one step, grouped by one of their ends. Each group is ordered by chunk and phase.
-class PayloadsByPeer {
- public:
-  PayloadsByPeer(std::span<TimedPayload> payloads, std::size_t peers, PeerId SentPayload::*end,
-                 std::uint32_t SentPayload::*phase)
-      : sorted_(payloads.size()), starts_(peers + 1) {
-    for (const TimedPayload& payload : payloads) ++starts_[payload.*end + 1];
-    std::partial_sum(starts_.begin(), starts_.end(), starts_.begin());
-    std::vector<std::size_t> next = starts_;
-    for (TimedPayload& payload : payloads) sorted_[next[payload.*end]++] = &payload;
+// One of the things that each peer does in a step, after it has computed.
+struct StepAction {
+  enum class Kind : std::uint8_t { open_exchange, await_exchange, contribute, await_result };
 
-    const auto position = [phase](const TimedPayload* one) { return std::pair(one->chunk, one->*phase); };
-    for (std::size_t peer = 0; peer < peers; ++peer) {
-      const std::span group(sorted_.data() + starts_[peer], sorted_.data() + starts_[peer + 1]);
-      if (!std::ranges::is_sorted(group, {}, position)) std::ranges::stable_sort(group, {}, position);
-    }
-  }
-
-  Payloads of(PeerId peer) const {
-    return {sorted_.data() + starts_[peer], sorted_.data() + starts_[peer + 1]};
-  }
-
- private:
-  std::vector<TimedPayload*> sorted_;
-  std::vector<std::size_t> starts_;
+  Kind kind = Kind::await_exchange;
+  std::shared_ptr<const TimedExchange> exchange = {};
+  std::shared_ptr<TimedReduction> reduction = {};
+  Duration delay{};  // from the last contribution to the result
 };
 
 struct TimedStep {
-  TimedStep(std::vector<TimedPayload> all, std::size_t peers)
-      : payloads(std::move(all)),
-        sent(payloads, peers, &SentPayload::from, &SentPayload::sent_in),
-        received(payloads, peers, &SentPayload::to, &SentPayload::used_in),
-        unfinished_peers(peers) {}
-
-  std::vector<TimedPayload> payloads;
-  PayloadsByPeer sent;
-  PayloadsByPeer received;
-  std::size_t unfinished_peers;
-  bool computes = true;
-};
-
-// Removes and returns the first payloads, as far as their `member` has this value.
-Payloads take_while_equal(Payloads& payloads, std::uint32_t SentPayload::*member, std::uint32_t value) {
-  std::size_t count = 0;
-  while (count < payloads.size() && payloads[count]->*member == value) ++count;
-  const Payloads taken = payloads.first(count);
-  payloads = payloads.subspan(count);
-  return taken;
-}
-
-// The lowest value that two lists begin with. REQUIRES: one is not empty.
-std::uint32_t first_value(Payloads sends, std::uint32_t SentPayload::*of_send, Payloads awaits,
-                          std::uint32_t SentPayload::*of_await) {
-  if (sends.empty()) return awaits.front()->*of_await;
-  if (awaits.empty()) return sends.front()->*of_send;
-  return std::min(sends.front()->*of_send, awaits.front()->*of_await);
-}
-
-// One chunk of one peer's exchange. The states are those of ChunkExchange (gossip/open_round.h).
-struct TimedChunk {
-  enum class State : std::uint8_t { deferred, active, passive, done };
-
-  // Returns false if there is none.
-  bool begin_next_phase() {
-    if (later_sends.empty() && later_awaits.empty()) return false;
-    const std::uint32_t phase =
-        first_value(later_sends, &SentPayload::sent_in, later_awaits, &SentPayload::used_in);
-    sends = take_while_equal(later_sends, &SentPayload::sent_in, phase);
-    awaits = take_while_equal(later_awaits, &SentPayload::used_in, phase);
-    missing = awaits;
-    has_opened = false;
-    return true;
+  void open(std::shared_ptr<const TimedExchange> exchange) {
+    actions.push_back({.kind = StepAction::Kind::open_exchange, .exchange = std::move(exchange)});
+  }
+  void await_exchange() { actions.push_back({.kind = StepAction::Kind::await_exchange}); }
+  void contribute(std::shared_ptr<TimedReduction> to) {
+    actions.push_back({.kind = StepAction::Kind::contribute, .reduction = std::move(to)});
+  }
+  void await_result(std::shared_ptr<TimedReduction> of, Duration delay = {}) {
+    actions.push_back({.kind = StepAction::Kind::await_result, .reduction = std::move(of), .delay = delay});
+  }
+  void agree(std::size_t peers) {
+    const auto agreement = std::make_shared<TimedReduction>(peers, /*has_coordinator=*/true);
+    contribute(agreement);
+    await_result(agreement);
   }
 
-  Payloads later_sends;
-  Payloads later_awaits;
-  State state = State::deferred;
-  // Of the current phase.
-  Payloads sends = {};  // empty once all are sent
-  Payloads awaits = {};
-  Payloads missing = {};  // the awaits from the first one that has not landed
-  bool has_opened = false;
+  bool computes = true;
+  std::vector<StepAction> actions = {};
+  std::uint64_t control_bytes = 0;
+  std::size_t finished_peers = 0;
 };
 
 class EventStepClock final : public StepClock {
@@ -108,6 +64,12 @@ class EventStepClock final : public StepClock {
   EventStepClock(const NetworkOptions& network, const TrainerOptions& training, StepClockSetup setup);
 
   void add_step(std::vector<SentPayload> payloads, bool computes) override;
+  void add_delayed_step(std::vector<SentPayload> payloads) override;
+  void add_exact_step() override;
+  void add_statistics(std::uint64_t bytes, std::uint32_t latencies, std::optional<std::uint64_t> age,
+                      bool precedes_exchange) override {
+    statistics_ = {bytes, latencies, age, precedes_exchange};
+  }
   void finish() override;
   const PeerCosts& costs(PeerId peer) const override { return *peers_[peer].costs; }
   Duration elapsed() const override { return queue_.now() - EventQueue::kStart; }
@@ -116,27 +78,44 @@ class EventStepClock final : public StepClock {
   struct TimedPeer {
     StepTimes step_times;
     PeerCosts* costs = nullptr;
-    std::optional<RoundPacer> pacer = {};
-    std::optional<Time> pacer_deadline = {};  // for which an event has been scheduled
-    std::uint64_t step = 0;                   // the number that it has completed
-    std::uint64_t opened_steps = 0;           // whose edges it has opened ahead of time
+    PeerExchange exchange;
+    std::uint64_t step = 0;          // the number that it has completed
+    std::uint64_t opened_steps = 0;  // whose edges it has opened ahead of time
     bool is_computing = true;
-    std::optional<Time> exchanging_since = {};
-    std::vector<TimedChunk> chunks = {};
-    std::size_t active_chunks = 0;
+    std::optional<Time> waiting_since = {};  // the end of the computation, while the step has actions left
+    std::size_t action = 0;                  // the next one
+    bool awaits_contributions = false;       // it is in TimedReduction::waiting
+    std::optional<Time> result_due = {};     // of the reduction that it awaits
+  };
+  struct Statistics {
+    std::uint64_t bytes = 0;
+    std::uint32_t latencies = 0;
+    std::optional<std::uint64_t> age;
+    bool precedes_exchange = false;
   };
 
   std::uint64_t added_steps() const { return first_step_ + steps_.size(); }
   TimedStep& step_at(std::uint64_t step) { return steps_[step - first_step_]; }
+  std::shared_ptr<const TimedExchange> make_exchange(std::span<const SentPayload> payloads,
+                                                     TimedExchange::Rules rules);
+  void add_round(std::span<const SentPayload> blocking, std::span<const SentPayload> delayed, bool computes);
+  void begin_sum(TimedStep& step);
+  void await_sum(TimedStep& step);
+  void submit(TimedStep step);
+
   void begin_step(PeerId rank);
-  void begin_exchange(PeerId rank);
-  void open_ahead(PeerId rank);
+  void end_computation(PeerId rank);
   void advance(PeerId rank);
-  bool advance_chunk(TimedPeer& peer, TimedChunk& chunk);
-  bool send(TimedPeer& peer, Payloads payloads);
+  bool perform(PeerId rank, const StepAction& action);
+  void open_ahead(PeerId rank);
+  void contribute(PeerId rank, TimedReduction& reduction);
+  bool has_result(PeerId rank, TimedReduction& reduction, Duration delay);
+  Duration draw_way_to_coordinator(PeerId rank) { return rank > 0 ? control_.draw(random_) : Duration(); }
   void end_step(PeerId rank);
 
   const StepClockSetup setup_;
+  const Delay control_;  // the latency of the control plane
+  Random random_;
   EventQueue queue_;
   PeerClock clock_{queue_, Duration::zero(), 0};
   Connections connections_;
@@ -144,41 +123,122 @@ class EventStepClock final : public StepClock {
   std::deque<TimedStep> steps_;  // from the one that the slowest peer is in
   std::uint64_t first_step_ = 0;
   std::uint64_t begun_steps_ = 0;  // by the fastest peer
+
+  Round rounds_ = 0;  // that have been added, including all-reduces
+  std::shared_ptr<const TimedExchange> last_exchange_;
+  std::optional<Statistics> statistics_;                           // of the step that is added next
+  std::map<std::uint64_t, std::shared_ptr<TimedReduction>> sums_;  // by step, from the last one awaited
 };
 
 EventStepClock::EventStepClock(const NetworkOptions& network, const TrainerOptions& training,
                                StepClockSetup setup)
     : setup_(std::move(setup)),
+      control_(network.control.value_or(network.latency)),
+      random_(setup_.seed, Purpose::link, 0, 0xC2),
       connections_(queue_, network, setup_, [this](PeerId rank) { advance(rank); }) {
-  Random random(setup_.seed, Purpose::link, 0, 0xC2);
   peers_.reserve(setup_.peers);
   for (PeerId rank = 0; rank < setup_.peers; ++rank) {
-    TimedPeer& peer = peers_.emplace_back(
-        TimedPeer{.step_times = {network, training, rank, setup_.seed}, .costs = &connections_.costs(rank)});
-    if (setup_.edge_changes != EdgeChanges::none && connections_.limits_bandwidth()) {
-      peer.pacer.emplace(clock_,
-                         RoundPacer::Links{std::bind_front(&Connections::is_sending, &connections_, rank),
-                                           std::bind_front(&Connections::round_trip, &connections_, rank)});
+    std::unique_ptr<RoundPacer> pacer;
+    if (setup_.paces_rounds && connections_.uses_wires()) {
+      pacer = std::make_unique<RoundPacer>(
+          clock_, RoundPacer::Links{std::bind_front(&Connections::is_sending, &connections_, rank),
+                                    std::bind_front(&Connections::round_trip, &connections_, rank)});
     }
-    // Rank 0 tells the others to start.
-    if (rank > 0) peer.costs->started = network.control.value_or(network.latency).draw(random);
+    TimedPeer& peer = peers_.emplace_back(TimedPeer{.step_times = {network, training, rank, setup_.seed},
+                                                    .costs = &connections_.costs(rank),
+                                                    .exchange = {rank, connections_, std::move(pacer)}});
+    peer.costs->started = draw_way_to_coordinator(rank);  // which tells the others to start
     queue_.at(queue_.now() + peer.costs->started, [this, rank] { begin_step(rank); });
   }
 }
 
-void EventStepClock::add_step(std::vector<SentPayload> payloads, bool computes) {
-  if (setup_.edge_changes == EdgeChanges::endless) connections_.forget_if_many();
+// --- Adding steps ---
+
+std::shared_ptr<const TimedExchange> EventStepClock::make_exchange(std::span<const SentPayload> payloads,
+                                                                   TimedExchange::Rules rules) {
+  // The previous exchange often has the same edges in the same order, which saves the search.
+  std::span<const TimedPayload> previous;
+  if (setup_.edge_changes == EdgeChanges::endless)
+    connections_.forget_if_many();
+  else if (last_exchange_)
+    previous = last_exchange_->payloads;
   std::vector<TimedPayload> timed;
   timed.reserve(payloads.size());
-  // On a static graph, the previous step has the same edges in the same order, which saves the search.
-  std::span<const TimedPayload> previous;
-  if (!steps_.empty() && setup_.edge_changes == EdgeChanges::none) previous = steps_.back().payloads;
   for (const SentPayload& payload : payloads) {
     const TimedPayload* const known = timed.size() < previous.size() ? &previous[timed.size()] : nullptr;
     const bool repeats = known && known->from == payload.from && known->to == payload.to;
     timed.push_back({payload, repeats ? known->connection : connections_.find(payload.from, payload.to)});
   }
-  steps_.emplace_back(std::move(timed), setup_.peers).computes = computes;
+  last_exchange_ = std::make_shared<const TimedExchange>(std::move(timed), setup_.peers, rules);
+  return last_exchange_;
+}
+
+void EventStepClock::add_step(std::vector<SentPayload> payloads, bool computes) {
+  add_round(payloads, {}, computes);
+}
+
+void EventStepClock::add_delayed_step(std::vector<SentPayload> payloads) {
+  const auto blocks = [this](const SentPayload& one) { return one.hop.value_or(0) < setup_.blocking_hops; };
+  const auto delayed = std::ranges::stable_partition(payloads, blocks);
+  add_round({payloads.begin(), delayed.begin()}, delayed, /*computes=*/true);
+}
+
+void EventStepClock::add_round(std::span<const SentPayload> blocking, std::span<const SentPayload> delayed,
+                               bool computes) {
+  const TimedExchange::Rules rules{.round = rounds_, .active_chunks = setup_.active_chunks};
+  TimedStep step{.computes = computes};
+  if (!blocking.empty() || !delayed.empty()) {
+    ++rounds_;
+    step.await_exchange();
+  }
+  begin_sum(step);
+  if (!blocking.empty()) {
+    step.open(make_exchange(blocking, rules));
+    step.await_exchange();
+  }
+  if (!delayed.empty()) step.open(make_exchange(delayed, rules));
+  submit(std::move(step));
+}
+
+// Follows ExactSteps::average_gradient() and end_step().
+void EventStepClock::add_exact_step() {
+  const WarmUpSetup& warm_up = setup_.warm_up;
+  TimedStep step;
+  if (!warm_up.speculates) step.agree(setup_.peers);
+  step.open(make_exchange(
+      warm_up.payloads, {.round = rounds_++, .active_chunks = warm_up.active_chunks, .is_all_reduce = true}));
+  if (warm_up.speculates) step.agree(setup_.peers);
+  step.await_exchange();
+  begin_sum(step);
+
+  const std::uint64_t number = added_steps() + 1;
+  const bool is_power_of_four = std::has_single_bit(number) && std::countr_zero(number) % 2 == 0;
+  if (is_power_of_four || number == warm_up.steps) {
+    step.agree(setup_.peers);  // on the end of the step
+    step.agree(setup_.peers);  // that the models are close
+  }
+  if (number == warm_up.steps) step.agree(setup_.peers);  // that they are equal
+  submit(std::move(step));
+}
+
+void EventStepClock::begin_sum(TimedStep& step) {
+  if (!statistics_) return;
+  step.control_bytes = statistics_->bytes;
+  step.contribute(sums_[added_steps()] = std::make_shared<TimedReduction>(setup_.peers));
+  if (statistics_->precedes_exchange) await_sum(step);
+}
+
+void EventStepClock::await_sum(TimedStep& step) {
+  const Statistics statistics = *std::exchange(statistics_, std::nullopt);
+  if (!statistics.age || sums_.begin()->first + *statistics.age > added_steps()) return;
+  sums_.erase(sums_.begin(), std::prev(sums_.upper_bound(added_steps() - *statistics.age)));
+  step.await_result(sums_.begin()->second, statistics.latencies * control_.mean());
+}
+
+// Appends the step, and lets the peers go as far as the steps are known.
+void EventStepClock::submit(TimedStep step) {
+  if (statistics_) await_sum(step);
+  steps_.push_back(std::move(step));
   // An event begins at most one step of a peer, which then needs those that it opens too.
   while (begun_steps_ + setup_.steps_opened_ahead < added_steps()) {
     GOSSAMER_CHECK(!queue_.empty(), "the phases of a step wait for each other");
@@ -187,9 +247,12 @@ void EventStepClock::add_step(std::vector<SentPayload> payloads, bool computes) 
 }
 
 void EventStepClock::finish() {
+  if (!steps_.empty()) steps_.back().await_exchange();  // no peer has got beyond its computation
   while (!queue_.empty()) queue_.step();
   GOSSAMER_CHECK(steps_.empty(), "the phases of a step wait for each other");
 }
+
+// --- Taking them ---
 
 void EventStepClock::begin_step(PeerId rank) {
   TimedPeer& peer = peers_[rank];
@@ -198,110 +261,91 @@ void EventStepClock::begin_step(PeerId rank) {
   begun_steps_ = std::max(begun_steps_, peer.step + 1);
   const Duration length = step_at(peer.step).computes ? peer.step_times.draw(elapsed()) : Duration::zero();
   peer.costs->computed += length;
-  queue_.at(queue_.now() + length, [this, rank] { begin_exchange(rank); });
+  queue_.at(queue_.now() + length, [this, rank] { end_computation(rank); });
 }
 
-void EventStepClock::begin_exchange(PeerId rank) {
+void EventStepClock::end_computation(PeerId rank) {
   TimedPeer& peer = peers_[rank];
-  Payloads sends = step_at(peer.step).sent.of(rank);
-  Payloads awaits = step_at(peer.step).received.of(rank);
-  peer.chunks.clear();
-  while (!sends.empty() || !awaits.empty()) {
-    const std::uint32_t index = first_value(sends, &SentPayload::chunk, awaits, &SentPayload::chunk);
-    TimedChunk chunk{.later_sends = take_while_equal(sends, &SentPayload::chunk, index),
-                     .later_awaits = take_while_equal(awaits, &SentPayload::chunk, index)};
-    chunk.begin_next_phase();
-    if (chunk.sends.empty()) chunk.state = TimedChunk::State::passive;
-    peer.chunks.push_back(chunk);
-  }
   peer.is_computing = false;
-  peer.exchanging_since = queue_.now();
-  if (setup_.edge_changes != EdgeChanges::none && !step_at(peer.step).payloads.empty()) open_ahead(rank);
+  peer.waiting_since = queue_.now();
+  peer.action = 0;
   advance(rank);
+}
+
+void EventStepClock::advance(PeerId rank) {
+  TimedPeer& peer = peers_[rank];
+  if (peer.is_computing && !setup_.has_background_thread) return;
+  connections_.poll(rank);
+  peer.exchange.advance();
+  if (!peer.waiting_since) return;
+  for (const std::vector<StepAction>& actions = step_at(peer.step).actions; peer.action < actions.size();
+       ++peer.action)
+    if (!perform(rank, actions[peer.action])) return;
+  end_step(rank);
+}
+
+// Returns false if the peer has to wait.
+bool EventStepClock::perform(PeerId rank, const StepAction& action) {
+  PeerExchange& exchange = peers_[rank].exchange;
+  switch (action.kind) {
+    case StepAction::Kind::open_exchange:
+      if (setup_.edge_changes != EdgeChanges::none && !action.exchange->rules.is_all_reduce) open_ahead(rank);
+      exchange.open(action.exchange);
+      exchange.advance();
+      return true;
+    case StepAction::Kind::await_exchange: return !exchange.is_open();
+    case StepAction::Kind::contribute: contribute(rank, *action.reduction); return true;
+    case StepAction::Kind::await_result: return has_result(rank, *action.reduction, action.delay);
+  }
+  std::unreachable();
 }
 
 void EventStepClock::open_ahead(PeerId rank) {
   TimedPeer& peer = peers_[rank];
   const std::uint64_t end = std::min(peer.step + 1 + setup_.steps_opened_ahead, added_steps());
   for (std::uint64_t step = std::max(peer.opened_steps, peer.step); step < end; ++step)
-    for (const TimedPayload* payload : step_at(step).received.of(rank))
-      connections_.open(payload->connection);
+    for (const StepAction& action : step_at(step).actions) {
+      if (!action.exchange) continue;
+      for (const TimedPayload* payload : action.exchange->received.of(rank))
+        connections_.open(payload->connection);
+      for (const TimedPayload* payload : action.exchange->sent.of(rank))
+        connections_.connect(payload->connection);
+    }
   peer.opened_steps = end;
 }
 
-void EventStepClock::advance(PeerId rank) {
-  using State = TimedChunk::State;
+void EventStepClock::contribute(PeerId rank, TimedReduction& reduction) {
+  const Duration way = reduction.has_coordinator ? draw_way_to_coordinator(rank) : Duration();
+  reduction.complete = std::max(reduction.complete, queue_.now() + way);
+  if (--reduction.missing > 0) return;
+  for (const PeerId peer : reduction.waiting) connections_.wake_at(peer, reduction.complete);
+}
+
+bool EventStepClock::has_result(PeerId rank, TimedReduction& reduction, Duration delay) {
   TimedPeer& peer = peers_[rank];
-  if (peer.is_computing) return;
-  connections_.poll(rank);
-  if (!peer.exchanging_since) return;
-  if (peer.pacer) peer.pacer->observe();
-
-  const TimedChunk* first_unfinished = nullptr;
-  // A chunk that ends makes room for a later one, or for an earlier one in the next pass.
-  for (bool may_start = true; std::exchange(may_start, false);) {
-    first_unfinished = nullptr;
-    for (TimedChunk& chunk : peer.chunks) {
-      if (chunk.state == State::deferred && peer.active_chunks < setup_.active_chunks) {
-        chunk.state = State::active;
-        ++peer.active_chunks;
-      }
-      const bool has_started = chunk.state == State::active || chunk.state == State::passive;
-      if (has_started && advance_chunk(peer, chunk)) {
-        if (chunk.state == State::active) --peer.active_chunks;
-        chunk.state = State::done;
-        may_start = first_unfinished != nullptr;
-      }
-      if (chunk.state != State::done && !first_unfinished) first_unfinished = &chunk;
-    }
+  if (reduction.missing > 0) {
+    if (!std::exchange(peer.awaits_contributions, true)) reduction.waiting.push_back(rank);
+    return false;
   }
-  if (!first_unfinished) return end_step(rank);
-
-  for (const TimedPayload* payload : first_unfinished->missing) {
-    if (payload->has_landed) continue;
-    connections_.spill_if_full(payload->connection);
-    break;
+  peer.awaits_contributions = false;
+  if (!peer.result_due)
+    peer.result_due =
+        reduction.complete + (reduction.has_coordinator ? draw_way_to_coordinator(rank) : delay);
+  if (queue_.now() < *peer.result_due) {
+    connections_.wake_at(rank, *peer.result_due);
+    return false;
   }
-  const std::optional<Time> deadline = peer.pacer ? peer.pacer->deadline() : std::nullopt;
-  if (deadline && std::exchange(peer.pacer_deadline, deadline) != deadline)
-    queue_.at(*deadline, [this, rank] { advance(rank); });
-}
-
-// Runs the phases of a chunk until it is blocked. Returns whether it is done.
-bool EventStepClock::advance_chunk(TimedPeer& peer, TimedChunk& chunk) {
-  do {
-    if (!std::exchange(chunk.has_opened, true))
-      for (const TimedPayload* payload : chunk.awaits) connections_.open(payload->connection);
-    if (!send(peer, chunk.sends)) return false;
-    chunk.sends = {};
-    while (!chunk.missing.empty() && chunk.missing.front()->has_landed)
-      chunk.missing = chunk.missing.subspan(1);
-    if (!chunk.missing.empty()) return false;
-    for (const TimedPayload* payload : chunk.awaits) connections_.release(*payload);
-  } while (chunk.begin_next_phase());
+  peer.result_due.reset();
   return true;
-}
-
-// Returns whether all of the payloads have been sent.
-bool EventStepClock::send(TimedPeer& peer, Payloads payloads) {
-  bool has_sent_all = true;
-  for (TimedPayload* payload : payloads) {
-    if (payload->sequence > 0) continue;
-    if ((peer.pacer && peer.pacer->holds(peer.step, payload->to)) || !payload->connection->has_credit()) {
-      has_sent_all = false;
-      continue;
-    }
-    connections_.send(*payload, peer.step);
-    if (peer.pacer) peer.pacer->count_send(peer.step, {&payload->to, 1});
-  }
-  return has_sent_all;
 }
 
 void EventStepClock::end_step(PeerId rank) {
   TimedPeer& peer = peers_[rank];
-  peer.costs->waited += queue_.now() - *std::exchange(peer.exchanging_since, std::nullopt);
-  // Its payloads have all been used once the last peer has got here.
-  if (--step_at(peer.step).unfinished_peers == 0) {
+  TimedStep& step = step_at(peer.step);
+  peer.costs->waited += queue_.now() - *std::exchange(peer.waiting_since, std::nullopt);
+  peer.costs->bytes_sent += step.control_bytes;
+  peer.costs->bytes_received += step.control_bytes;
+  if (++step.finished_peers == setup_.peers) {
     steps_.pop_front();
     ++first_step_;
   }

@@ -185,7 +185,7 @@ TEST_F(TopologyCommand, ErrorsUseTheNamesInTheFile) {
       {"t.yaml", sites + "edges: [[east, west]]", "no path from peer east to peer north"},
       {"t.yaml", sites + "family: star\nweights: uniform", "those of peer east"},
       {"t.edges", "east west 0.1\nwest east 0.2\n", "[west, east]"},
-      {"t.edges", "east west\neast west\n", "[east, west] duplicates"},
+      {"t.edges", "east west 0.5\neast west 0.5\n", "[east, west, 0.5] duplicates"},
   };
   for (const auto& [file, text, expected] : cases) {
     std::ofstream(path(file)) << text;

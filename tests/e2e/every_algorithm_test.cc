@@ -115,8 +115,7 @@ class Algorithms : public testing::TestWithParam<Method> {
   void expect_trained(double max_distance = 0.5, const std::string& name = "out") {
     const Json all = summary(out(name));
     EXPECT_EQ(all["peers"].size(), kPeers);
-    EXPECT_LT(all["mean_model"]["loss"].get<double>(),
-              0.3 * rows(out(name), 0).front()["loss"].get<double>());
+    EXPECT_LT(all["mean_model"]["loss"].get<double>(), 0.3 * rows(out(name), 0).at(1)["loss"].get<double>());
     // With a parameter server, the summary has the distance from the server's model instead of the mean.
     EXPECT_LT(all["mean_model"].contains("hub") ? distance_from_mean(name)
                                                 : all["consensus_distance"].get<double>(),

@@ -57,7 +57,7 @@ gtests += {'program': e2e_test, 'common': e2e_options, 'except': device_training
     '*.PeerRejoinsTwice:*.TwoKilledNeighboursRejoin',
   'e2e-elastic-kinds': '*/choco_sgd',
   'e2e-listening': '-*/3:*/4:*/5',
-  'e2e-modes': '*Modes.*/layerwise:*Tasks.*',
+  'e2e-modes': '*Modes.*/layerwise:*Modes.*/priority_scheduling:*Tasks.*',
   'e2e-reproducibility': '*/Reproducibility.*/choco_qsgd_hypercube',
   'e2e-resume-every-algorithm': '*/exact_start:*/all_reduce*:*/one_bit*:*/ad_psgd',
 }}

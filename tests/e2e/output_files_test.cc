@@ -137,10 +137,10 @@ TEST_F(OutputFiles, RecordsAreMonotonicAndDocumented) {
   const std::string page = contents(source_root() + "/docs/reference/monitoring.md");
   for (std::size_t peer = 0; peer < 8; ++peer) {
     const auto all = rows(out(), peer);
-    ASSERT_EQ(all.size(), 5u);  // steps 2, 4, .. 10
+    ASSERT_EQ(all.size(), 6u);  // steps 0, 2, .. 10
     for (std::size_t i = 0; i < all.size(); ++i) {
       EXPECT_EQ(all[i]["peer"], peer);
-      EXPECT_EQ(all[i]["step"], 2 * (i + 1));
+      EXPECT_EQ(all[i]["step"], 2 * i);
       for (const auto& item : all[i].items())
         EXPECT_NE(page.find("`" + item.key() + "`"), std::string::npos) << item.key();
       if (i == 0) continue;
@@ -162,7 +162,7 @@ TEST(MetricsRecords, AreDenserAtStart) {
   ASSERT_EQ(run.code, 0) << run.err;
   std::vector<std::uint64_t> steps;
   for (const Json& row : rows(scratch / "out", 0)) steps.push_back(row["step"]);
-  EXPECT_EQ(steps.front(), 10u);
+  EXPECT_EQ(steps.at(1), 10u);
   EXPECT_EQ(steps.back() - steps[steps.size() - 2], 50u) << "1% of the run";
   EXPECT_LT(steps.size(), 150u);
 }

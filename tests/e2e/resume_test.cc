@@ -301,9 +301,9 @@ TEST_F(Resuming, StartsFromAnotherRunOnlyOnRequest) {
   const Args sets = {tcp, "trainer.start_from=" + scratch_ / "first/checkpoints", "checkpoint.every=5 steps"};
   const ProcessResult second = run("second", sets);
   EXPECT_NE(second.err.find("a new run at step 0"), std::string::npos) << second.err;
-  const Json start = rows(scratch_ / "second", 0).front();
+  const Json start = rows(scratch_ / "second", 0).at(1);  // after the test of step 0
   EXPECT_EQ(start["step"], 5);
-  EXPECT_LT(start["loss"], rows(scratch_ / "first", 0).front()["loss"]);
+  EXPECT_LT(start["loss"], rows(scratch_ / "first", 0).at(1)["loss"]);
   const ProcessResult resumed = run("second", sets, {"--resume"});
   EXPECT_NE(resumed.err.find("resuming from step 60"), std::string::npos) << resumed.err;
 

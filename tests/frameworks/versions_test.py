@@ -18,11 +18,11 @@ FRAMEWORKS = ["accelerate", "lightning", "transformers"]  # tests/titan installs
 
 
 def test_extras_and_documentation_have_the_tested_ranges():
-    extras, page = ((ROOT / path).read_text() for path in ("pyproject.toml", "docs/guides/frameworks.md"))
+    extras, page = ((ROOT / path).read_text() for path in ("pyproject.toml", "docs/guides/installation.md"))
     assert all(f'"{requirement(name)}"' in extras for name in TESTED)
     for name in FRAMEWORKS:
-        oldest, newest = TESTED[name]
-        assert f"{name.title()} {oldest} to {newest}" in page
+        _, newest = TESTED[name]
+        assert f"'{requirement(name)}'" in page
         assert f"\n{name}>={newest}" in (ROOT / "tests/python/requirements.txt").read_text()
 
 

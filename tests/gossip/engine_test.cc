@@ -84,7 +84,8 @@ TEST(EngineBuffers, MixerWithLargerPayloadsFailsBeforeItWrites) {
     EngineGroup group(*topology, {.algorithm = algorithm, .dimension = kSize, .chunk = kSize / 16});
     for (PeerId id = 0; id < group.size(); ++id) {
       const EngineBucket unsplit{0, kSize, whole[id].mixer.get()};
-      group[id].engine->replace_mixers({}, {&unsplit, 1});
+      group[id].engine->replace_mixers({.self = id, .peers = group.size(), .vector_size = kSize},
+                                       {&unsplit, 1});
       group[id].engine->start(group[0].at);
       group[id].engine->publish(group[id].at, 0);
     }

@@ -480,7 +480,8 @@ std::string check_edge_gains(DeviceStream& stream) {
 }
 
 // Runs rounds whose hops have no edge, several edges and repeated ones. Returns the bytes of all results.
-std::vector<std::byte> run_held_rounds(Stream& stream, const Layout& layout, bool has_bf16, double& norm) {
+std::vector<std::byte> run_held_rounds(Stream& stream, const Layout& layout, bool has_bf16,
+                                       std::optional<std::uint64_t> in_place, double& norm) {
   const std::size_t n = layout.size();
   std::vector<std::byte> results;
   const auto record = [&](std::span<const std::byte> bytes) {
@@ -521,7 +522,7 @@ std::vector<std::byte> run_held_rounds(Stream& stream, const Layout& layout, boo
         held.push_back({own.data(), theirs.data(), references[edge].data(), 0.3f, hop});
       }
     }
-    must(finish_round(stream, layout, {snapshot, held, hop - 1}, squares.span().data()));
+    must(finish_round(stream, layout, {snapshot, held, hop - 1, in_place}, squares.span().data()));
     record(std::as_bytes(memory.span()));
   }
   for (const Buffer<std::byte>& buffer : buffers) record(buffer.span());
@@ -532,10 +533,12 @@ std::vector<std::byte> run_held_rounds(Stream& stream, const Layout& layout, boo
 
 std::string check_held_rounds(DeviceStream& stream, const Layout& layout) {
   Stream host;
-  for (const bool has_bf16 : {false, true}) {
+  constexpr std::optional<std::uint64_t> kDelayed, kInPlace = 0x1'ffff'ff00;  // its low word wraps around
+  for (const auto& [has_bf16, in_place] : {std::pair(false, kDelayed), {true, kDelayed}, {true, kInPlace}}) {
     double norm = 0, expected = 0;
-    const std::string found = difference("held rounds", run_held_rounds(stream, layout, has_bf16, norm),
-                                         run_held_rounds(host, layout, has_bf16, expected));
+    const std::string found =
+        difference("held rounds", run_held_rounds(stream, layout, has_bf16, in_place, norm),
+                   run_held_rounds(host, layout, has_bf16, in_place, expected));
     if (!found.empty()) return found;
     if (!(std::abs(norm - expected) <= 1e-12 * expected)) return "held rounds: wrong norm";
   }

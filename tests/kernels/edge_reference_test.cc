@@ -252,8 +252,9 @@ TEST(EdgeReference, RoundsOfHeldPayloadsMatchTheDefinition) {
             expected_squares += double{sum[i]} * sum[i];
           }
         }
-        ASSERT_TRUE(finish_round(stream, layout, {snapshot, held, hop - 1}, &squares));
-        ASSERT_TRUE(snapshot == expected);
+        const auto in_place = round % 2 == 1 ? std::optional<std::uint64_t>(7) : std::nullopt;
+        ASSERT_TRUE(finish_round(stream, layout, {snapshot, held, hop - 1, in_place}, &squares));
+        ASSERT_TRUE(snapshot == (in_place ? x : expected));
         ASSERT_NEAR(squares, expected_squares, 1e-6 * expected_squares);
         for (std::size_t edge = 0; edge < plain.size(); ++edge)
           ASSERT_TRUE(bitwise_equal(unpacked(stream, layout, references[edge]), plain[edge].reference));

@@ -83,7 +83,7 @@ def test_job_resumes_exactly_in_another_order_and_keeps_its_key_secret(internet,
     assert [terminal.output.count(key) for terminal in second.values()] == [1, 0, 0]
     for name, terminal in second.items():
         disk = internet.disk(name)
-        printed = re.findall(r"(?<!finished at )step (\d+)$", terminal.output, re.M)
+        printed = re.findall(r"(?<! at )step (\d+)$", terminal.output, re.M)
         assert printed[-5:] == ["10", "11", "12", "13", "14"]
         assert "step 9\n" not in terminal.output
         assert (numpy.load(disk / "result.npy") == numpy.load(internet.disk("vm") / "result.npy")).all()

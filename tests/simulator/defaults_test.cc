@@ -36,7 +36,13 @@ void expect_same_models(const RunConfig& run, const RunConfig& reference) {
 
 TEST(Defaults, DependOnPeerCount) {
   for (const auto& [peers, hops] : {std::pair(2, 1), {3, 2}, {4, 2}, {8, 3}, {9, 4}, {100, 4}}) {
-    const RunConfig run = default_run(static_cast<std::size_t>(peers), "algorithm: auto");
+    const auto count = static_cast<std::size_t>(peers);
+    EXPECT_EQ(describe_default(default_run(count, "algorithm: auto")),
+              fmt::format("using one-bit-gossip on {} peers\n"
+                          "exact start: all-reduce until step 2, unless the link is slow\n"
+                          "topology: matchings, compression: sign, overlap: auto",
+                          peers));
+    const RunConfig run = default_run(count, "overlap: delayed\nexact_steps: 2");
     EXPECT_EQ(describe_default(run),
               fmt::format("using one-bit-gossip on {} peers\n"
                           "exact start: all-reduce until step 2\n"
@@ -57,7 +63,8 @@ TEST(Defaults, OfWholeModelsDependOnPeerCount) {
         "exact start: all-reduce until step 2\n"
         "topology: one-peer-exponential, compression: dither8, overlap: delayed, mixing.hops: {}",
         peers, hops);
-    const RunConfig run = default_run(static_cast<std::size_t>(peers), "compression: {codec: dither8}");
+    RunConfig run = default_run(static_cast<std::size_t>(peers), "compression: {codec: dither8}");
+    run.open = {};  // as if the plan had kept the delayed hops
     EXPECT_EQ(describe_default(run), expected);
   }
 }
@@ -87,7 +94,7 @@ TEST(Defaults, SurviveNamingNoBackupWorkers) {
 
 TEST(Defaults, SendOneBitPerParameterAndHop) {
   for (const auto& [peers, limit] : {std::pair(4, 0.32), {8, 0.48}, {10, 0.64}}) {
-    RunConfig run = default_run(static_cast<std::size_t>(peers));
+    RunConfig run = default_run(static_cast<std::size_t>(peers), "overlap: delayed");
     run.synchronization.exact_steps = 0;
     run.trainer.task.dimension = 1 << 16;
     const auto outcome = must_simulate({.run = run});
@@ -147,11 +154,14 @@ TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
     RunConfig expected = default_run(16, each.obstacle.empty() ? "" : "algorithm: d-psgd\npreset: tuned");
     expected.topology = default_run(16, fmt::format("topology: {}", each.graph)).topology;
     expected.mixing.options["hops"] = static_cast<double>(each.hops);
+    expected.open.hops = expected.open.peer_order = false;  // only the preset's graph leaves these open
     EXPECT_EQ(to_yaml(run), to_yaml(expected));
     EXPECT_EQ(to_yaml(default_run(16, fmt::format("topology: {}", each.graph))), to_yaml(run));
     const std::string log = describe_default(run).value();
     EXPECT_EQ(log.find("does not apply, because " + each.obstacle) == log.npos, each.obstacle.empty()) << log;
-    const auto outcome = must_simulate({.run = run});
+    RunConfig delayed = run;
+    delayed.open = {};  // the checkers do not see a correction that overwrites a lent model in place
+    const auto outcome = must_simulate({.run = delayed});
     EXPECT_TRUE(outcome.good()) << describe(outcome);
   }
   const auto uneven = check_run(
@@ -219,7 +229,7 @@ TEST(ExactStart, GossipStartsFromTheCommonModel) {
 }
 
 TEST(ExactStart, CountsItsBytes) {
-  RunConfig run = default_run(4);
+  RunConfig run = default_run(4, "exact_steps: 2");
   run.trainer.task.dimension = 1000;
   run.synchronization.exact_steps = run.trainer.steps;
   sim::SimulationSetup setup{.run = run};
@@ -269,9 +279,11 @@ TEST(Defaults, CombineWithOtherOptions) {
 }
 
 TEST(Defaults, BoundMemory) {
-  // A delayed hop needs one copy of the model, and four references two more.
+  // Damping or a delayed hop needs one copy of the model, and each reference half a copy. Six hops
+  // have more buffers than four.
   for (const auto& [yaml, bytes_per_parameter] :
-       {std::pair("overlap: none\ncompression: {codec: dither8}", 0u),
+       {std::pair("overlap: none\ncompression: {codec: dither8}", 4u),
+        {"overlap: none\ntopology: {family: matchings, reaches_all: true, peers: 64}", 17u},
         {"compression: {codec: dither8}", 4u},
         {"", 12u}}) {
     const RunConfig run = default_run(64, yaml);
@@ -310,7 +322,7 @@ TEST(Hops, FullPeriodEqualsCompleteGraph) {
 }
 
 TEST(Hops, AreIndependentOfChunks) {
-  RunConfig run = default_run(12);
+  RunConfig run = default_run(12, "overlap: delayed");
   run.trainer.task.dimension = 600;  // payloads split only between blocks of 256 elements
   const auto whole = must_simulate({.run = run});
   run.buffer_mib = 256. / (1 << 20);

@@ -170,8 +170,10 @@ const std::map<std::string, std::set<std::string>> kTestedElsewhere = {
 };
 
 // Keys that are tried only in contexts that name them. The exchange seed otherwise affects only the sketches
-// that estimate the consensus distance, and a precise quantizer is unbiased anyway.
-const std::set<std::string> kOnlyWhereNamed = {"seeds.exchange", "compression.unbiased"};
+// that estimate the consensus distance, and a precise quantizer is unbiased anyway. Four matchings
+// reach all of 16 peers in any case.
+const std::set<std::string> kOnlyWhereNamed = {"seeds.exchange", "compression.unbiased",
+                                               "topology.reaches_all"};
 
 // Returns values for a key that an algorithm or a graph family declares.
 std::vector<std::string> declared_values(const std::string& key) {
@@ -239,6 +241,8 @@ class EveryKey : public testing::Test {
     for (const Family& family : families())
       add({"topology."},
           {{"algorithm", "sgp"}, {"topology.family", std::string(family.name)}, {"topology.peers", "16"}});
+    add({"topology.reaches_all"},
+        {{"algorithm", "sgp"}, {"topology.family", "matchings"}, {"topology.peers", "6"}});
     add({"seeds.exchange", "compression.unbiased"},
         {{"algorithm", "all-gather"}, {"compression.codec", "random-k"}});
     add({"trainer.task"}, {{"trainer", fmt::format("{{data: {{format: csv, file: {}}}, steps: 2}}", data_)}});
@@ -254,7 +258,7 @@ class EveryKey : public testing::Test {
     add({"balance"}, {{"topology.peers", "4"}, {"trainer.gradient_accumulation_steps", "3"}});
     add({"exact_dtype"}, {{"algorithm", "d-psgd"}, {"exact_steps", "3"}});
     add({"mixing.blocking_hops"}, {{"overlap", "delayed"}});
-    add({"mixing.lookahead"}, {{"trainer.optimizer.momentum", "0.5"}});
+    add({"mixing.lookahead"}, {{"overlap", "delayed"}, {"trainer.optimizer.momentum", "0.5"}});
     add({"trainer.time"}, {{"algorithm", "ad-psgd"}});
     add({"bucket_mib"}, {{"overlap", "layerwise"}});
     add({"priority_scheduling"}, {{"overlap", "layerwise"}, {"bucket_mib", "1e-6"}});

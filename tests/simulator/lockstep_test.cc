@@ -3,30 +3,40 @@
 
 #include <fmt/format.h>
 #include <gtest/gtest.h>
+#include <unistd.h>
 
 #include <algorithm>
 #include <cmath>
+#include <cstdio>
 #include <cstdlib>
+#include <fstream>
 #include <string>
 #include <vector>
 
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
-#include "simulator/lockstep/step_clock.h"
+#include "simulator/lockstep/connections.h"
+#include "simulator/predicted_plan.h"
 
 namespace gossamer::lockstep_test {
 namespace {
 
-using namespace std::chrono_literals;
 using Sets = std::vector<std::pair<std::string, std::string>>;
 
 constexpr double kTimeTolerance = 0.05;
+// For unequal peers or links with a limited bandwidth, where the engine's own times depend on chance.
+constexpr double kChanceTimeTolerance = 0.15;
+// Lockstep times a wait for the update rule's statistics as one for all peers, whichever of them it concerns.
+constexpr double kStatisticsTimeTolerance = 0.15;
+// The peers ask for statistics that have not arrived yet, which lockstep does not count.
+constexpr double kStatisticsBytesTolerance = 0.03;
 
-Result<RunConfig> configure(const Sets& sets, std::size_t peers) {
-  constexpr const char* kBase =
-      "trainer: {task: quadratic, dimension: 1500, tensors: 3, noise: 0.3, steps: 60}";
+constexpr const char* kQuadratic =
+    "trainer: {task: quadratic, dimension: 1500, tensors: 3, noise: 0.3, steps: 60}";
+
+Result<RunConfig> configure(const Sets& sets, std::size_t peers, const std::string& base = kQuadratic) {
   const Overrides overrides{.sets = sets, .peers = peers, .environment = Environment(), .simulated = true};
-  GOSSAMER_TRY_ASSIGN(RunConfig run, parse_run_config(kBase, "generated", overrides));
+  GOSSAMER_TRY_ASSIGN(RunConfig run, parse_run_config(base, "generated", overrides));
   GOSSAMER_TRY(check_run(run));
   return run;
 }
@@ -36,6 +46,49 @@ sim::SimulationSetup setup_of(const Sets& sets, std::size_t peers, const std::st
           .network = sim::parse_network(network, "network").value(),
           .curve_points = 4};
 }
+
+// Later values replace earlier ones.
+Sets joined(const std::vector<Sets>& parts) {
+  Sets sets;
+  for (const Sets& part : parts) {
+    for (const auto& next : part) {
+      std::erase_if(sets, [&](const auto& set) { return set.first == next.first; });
+      sets.push_back(next);
+    }
+  }
+  return sets;
+}
+
+const Sets kAdamW = {{"trainer.optimizer.name", "adamw"}, {"trainer.optimizer.learning_rate", "0.01"}};
+const Sets kClipping = {{"trainer.optimizer.clip", "1"}};
+
+// Unlike the quadratic, it has matrices, whose updates are damped, and gradients with spikes.
+class SmallNetwork : public testing::Test {
+ protected:
+  SmallNetwork() {
+    std::ofstream out(path_);
+    Random random(1, Purpose::synthetic_data);
+    for (int row = 0; row < 800; ++row) {
+      const double size = random.below(40) == 0 ? 8 : 1;
+      for (int column = 0; column < 12; ++column) out << size * random.normal() + (column == row % 3) << ',';
+      out << row % 3 << '\n';
+    }
+  }
+  ~SmallNetwork() override { std::remove(path_.c_str()); }
+
+  sim::SimulationSetup setup(const Sets& sets, std::size_t peers, const std::string& network = "{}") const {
+    const std::string base = fmt::format(
+        "trainer: {{task: mlp, hidden: [24], steps: 60, batch_size: 4, data: {{format: csv, file: {}, scale: "
+        "1}}}}",
+        path_);
+    sim::SimulationSetup result = setup_of({}, peers, network);
+    result.run = configure(sets, peers, base).value();
+    return result;
+  }
+
+ private:
+  const std::string path_ = testing::TempDir() + fmt::format("lockstep-{}.csv", getpid());
+};
 
 template <class T>
 const T& pick(Random& random, const std::vector<T>& choices) {
@@ -95,9 +148,31 @@ Sets draw_settings(Random& random, const Algorithm& algorithm) {
     sets.emplace_back("topology.family", pick(random, families));
   if (random.below(3) > 0) sets.emplace_back("compression.codec", pick(random, codecs));
   if (algorithm.preset.local_steps > 10) sets.emplace_back("synchronization.local_steps", "5");
-  for (const auto& extra : pick(random, extras)) {
-    std::erase_if(sets, [&](const auto& set) { return set.first == extra.first; });
-    sets.push_back(extra);
+  return joined({sets, pick(random, extras)});
+}
+
+// Adds what a step may have besides a blocking round, as far as the algorithm and `sets` allow it.
+Sets extend_step(Random& random, const Algorithm& algorithm, Sets sets, std::size_t peers) {
+  const Sets multiplier = joined({kAdamW, {{"lr_scale", "auto"}}});
+  const Sets delayed = {{"overlap", "delayed"}};
+  std::vector<Sets> presets = {{}};
+  std::vector<Sets> updates = {kClipping, joined({kAdamW, kClipping})};
+  std::vector<Sets> starts = {{}};
+  std::vector<Sets> overlaps = {{}, delayed};
+  if (algorithm.tuned) presets = {{}, {{"preset", "tuned"}}, {{"preset", "tuned"}}};
+  if (algorithm.exchanges == Exchanges::model) {
+    updates = {{}, kClipping, multiplier, joined({multiplier, kClipping})};
+    starts = {
+        {}, {{"exact_steps", "0"}}, {{"exact_steps", "5"}}, {{"exact_steps", "3"}, {"exact_dtype", "bf16"}}};
+    overlaps = {{}, {}, delayed, delayed, {{"mixing.order", "combine-then-adapt"}}};
+  }
+  if (algorithm.looks_ahead) {
+    overlaps.push_back(joined({delayed, {{"mixing.lookahead", "false"}}}));
+    overlaps.push_back(joined({delayed, {{"mixing.hops", "3"}, {"mixing.blocking_hops", "1"}}}));
+  }
+  for (const std::vector<Sets>& choices : {presets, updates, starts, overlaps}) {
+    const Sets extended = joined({sets, pick(random, choices)});
+    if (extended != sets && configure(extended, peers)) sets = extended;
   }
   return sets;
 }
@@ -108,9 +183,41 @@ std::string describe(const Sets& sets) {
   return text;
 }
 
-void expect_equal_results(const sim::SimulationSetup& setup) {
-  const sim::SimulationOutcome engine = sim::simulate(setup).value();
+bool has_statistics(const RunConfig& run) {
+  const OptimizerOptions& optimizer = run.trainer.optimizer;
+  return optimizer.clip > 0 || (optimizer.name == "adamw" && optimizer.lr_scale == 0);
+}
+
+double time_tolerance(const sim::SimulationSetup& setup) {
+  const sim::NetworkOptions& network = setup.network;
+  const bool is_unequal = !network.stragglers.empty() || !network.racks.empty() || !network.links.empty();
+  if (is_unequal && sim::has_bandwidth_limit(network)) return kChanceTimeTolerance;
+  return has_statistics(setup.run) ? kStatisticsTimeTolerance : kTimeTolerance;
+}
+
+// Lockstep divides the bytes of the update rule's statistics evenly among the peers.
+void expect_equal_bytes(const RunConfig& run, const sim::SimulationOutcome& lockstep,
+                        const sim::SimulationOutcome& engine) {
+  for (const auto bytes : {&sim::PeerOutcome::bytes_sent, &sim::PeerOutcome::bytes_received}) {
+    double total = 0;
+    double expected = 0;
+    for (PeerId peer = 0; peer < engine.peers.size(); ++peer) {
+      total += static_cast<double>(lockstep.peers[peer].*bytes);
+      expected += static_cast<double>(engine.peers[peer].*bytes);
+      if (has_statistics(run)) continue;
+      ASSERT_EQ(lockstep.peers[peer].*bytes, engine.peers[peer].*bytes) << "peer " << peer;
+    }
+    EXPECT_NEAR(total, expected, kStatisticsBytesTolerance * expected);
+  }
+}
+
+// The engine gets the predicted plan too, so that it does not matter what its probes measure.
+void expect_equal_results(sim::SimulationSetup setup) {
+  ASSERT_EQ(sim::obstacle_to_lockstep(setup), "");
   const sim::SimulationOutcome lockstep = sim::simulate_in_lockstep(setup).value();
+  setup.run = sim::planned_run(setup).value();
+  const sim::SimulationOutcome engine = sim::simulate(setup).value();
+  const double tolerance = time_tolerance(setup);
   ASSERT_EQ(lockstep.error.has_value(), engine.error.has_value());
   if (engine.error) {
     EXPECT_EQ(lockstep.error->code, engine.error->code);
@@ -119,20 +226,21 @@ void expect_equal_results(const sim::SimulationSetup& setup) {
   EXPECT_TRUE(lockstep.models == engine.models);
   EXPECT_EQ(lockstep.loss, engine.loss);
   EXPECT_EQ(lockstep.train_loss, engine.train_loss);
-  EXPECT_NEAR(lockstep.seconds / engine.seconds, 1, kTimeTolerance);
+  expect_equal_bytes(setup.run, lockstep, engine);
+  EXPECT_NEAR(lockstep.seconds / engine.seconds, 1, tolerance);
   for (PeerId peer = 0; peer < engine.peers.size(); ++peer) {
     SCOPED_TRACE(fmt::format("peer {}", peer));
     ASSERT_EQ(lockstep.peers[peer].rounds, engine.peers[peer].rounds);
-    ASSERT_EQ(lockstep.peers[peer].bytes_sent, engine.peers[peer].bytes_sent);
-    ASSERT_EQ(lockstep.peers[peer].bytes_received, engine.peers[peer].bytes_received);
     ASSERT_NEAR(lockstep.peers[peer].compute_s, engine.peers[peer].compute_s, 1e-9);
-    ASSERT_NEAR(lockstep.peers[peer].finished_s, engine.peers[peer].finished_s,
-                kTimeTolerance * engine.seconds);
+    ASSERT_NEAR(lockstep.peers[peer].finished_s, engine.peers[peer].finished_s, tolerance * engine.seconds);
   }
   ASSERT_EQ(lockstep.curve.size(), engine.curve.size());
   for (std::size_t i = 0; i < engine.curve.size(); ++i) {
     EXPECT_EQ(lockstep.curve[i].step, engine.curve[i].step);
-    EXPECT_NEAR(lockstep.curve[i].seconds, engine.curve[i].seconds, kTimeTolerance * engine.seconds);
+    // Only in lockstep does the last point include the round that the last step has left open.
+    const bool is_drained = i + 1 == engine.curve.size() && setup.run.overlap == Overlap::delayed;
+    EXPECT_NEAR(lockstep.curve[i].seconds, is_drained ? engine.seconds : engine.curve[i].seconds,
+                tolerance * engine.seconds);
   }
 }
 
@@ -144,23 +252,28 @@ std::vector<Algorithm> synchronous_algorithms() {
 
 class LockstepAlgorithm : public testing::TestWithParam<Algorithm> {};
 
-// $GOSSAMER_LOCKSTEP_CASES sets the number of cases per algorithm.
+// $GOSSAMER_LOCKSTEP_CASES sets the number of cases per algorithm. Each also runs with an extended step.
 TEST_P(LockstepAlgorithm, HasTheResultsOfTheEngine) {
+  const Algorithm& algorithm = GetParam();
   constexpr int kMaxAttemptsPerCase = 200;
   const char* const requested = std::getenv("GOSSAMER_LOCKSTEP_CASES");
   const int cases = requested ? std::stoi(requested) : 3;
-  const auto index = static_cast<std::uint64_t>(find_algorithm(GetParam().name) - algorithms().data());
+  const auto index = static_cast<std::uint64_t>(find_algorithm(algorithm.name) - algorithms().data());
   Random random(1, Purpose::faults, index);
+  Random step_random(2, Purpose::faults, index);
   int compared = 0;
   for (int attempt = 0; compared < cases && attempt < kMaxAttemptsPerCase * cases; ++attempt) {
     const std::size_t peers = pick<std::size_t>(random, {6, 8, 9, 16});
-    const Sets sets = draw_settings(random, GetParam());
+    const Sets sets = draw_settings(random, algorithm);
     const std::string network = draw_network(random);
     if (!configure(sets, peers)) continue;
-    const sim::SimulationSetup setup = setup_of(sets, peers, network);
-    if (!sim::obstacle_to_lockstep(setup).empty()) continue;
-    SCOPED_TRACE(fmt::format("--peers {}{} on {}", peers, describe(sets), network));
-    expect_equal_results(setup);
+    if (!sim::obstacle_to_lockstep(setup_of(sets, peers, network)).empty()) continue;
+    for (const Sets& each : {sets, extend_step(step_random, algorithm, sets, peers)}) {
+      SCOPED_TRACE(fmt::format("--peers {}{} on {}", peers, describe(each), network));
+      const sim::SimulationSetup setup = setup_of(each, peers, network);
+      // The plan of a tuned preset may choose fragments.
+      if (sim::obstacle_to_lockstep(setup).empty()) expect_equal_results(setup);
+    }
     ++compared;
   }
   EXPECT_EQ(compared, cases);
@@ -172,6 +285,60 @@ INSTANTIATE_TEST_SUITE_P(All, LockstepAlgorithm, testing::ValuesIn(synchronous_a
                            std::ranges::replace(name, '-', '_');
                            return name;
                          });
+
+TEST_F(SmallNetwork, TunedPresetsHaveTheResultsOfTheEngine) {
+  const Sets delayed = {{"overlap", "delayed"}};
+  const Sets sgd = {{"trainer.optimizer.momentum", "0.9"}, {"trainer.optimizer.learning_rate", "0.1"}};
+  for (const char* algorithm : {"one-bit-gossip", "d-psgd", "choco-sgd"}) {
+    const Sets preset = {{"algorithm", algorithm}, {"preset", "tuned"}};
+    for (const Sets& sets :
+         {joined({preset, kAdamW, kClipping}), joined({preset, kAdamW, kClipping, delayed}),
+          joined({preset, sgd}), joined({preset, sgd, delayed})}) {
+      SCOPED_TRACE(describe(sets));
+      expect_equal_results(setup(sets, 6, "{latency: 1 ms}"));
+    }
+  }
+}
+
+// Its warm-up uses a tree, and a peer with a spike asks only some of the others.
+TEST_F(SmallNetwork, DefaultOnManyPeersHasTheResultsOfTheEngine) {
+  expect_equal_results(
+      setup(joined({kAdamW, kClipping, {{"exact_steps", "4"}, {"trainer.steps", "20"}}}), 35));
+}
+
+TEST(Lockstep, WarmUpSumsLargeGradientsLikeTheEngine) {
+  for (const char* type : {"fp32", "bf16"})
+    expect_equal_results(setup_of({{"trainer.dimension", "300000"},
+                                   {"exact_steps", "2"},
+                                   {"exact_dtype", type},
+                                   {"trainer.steps", "4"}},
+                                  3));
+}
+
+// The second moments are shared only once the agreement with DDP has stayed poor.
+TEST(Lockstep, SharesSecondMomentsLikeTheEngine) {
+  const Sets skewed = joined({kAdamW, {{"trainer.heterogeneity", "10"}, {"trainer.steps", "200"}}});
+  expect_equal_results(setup_of(skewed, 4));
+}
+
+TEST(Lockstep, RemediesInstabilityLikeTheEngine) {
+  const Sets unstable = {{"trainer.optimizer.momentum", "0.9"},
+                         {"trainer.optimizer.learning_rate", "3"},
+                         {"trainer.steps", "300"},
+                         {"trainer.dimension", "300"}};
+  for (const Sets& sets :
+       std::vector<Sets>{{{"overlap", "delayed"}},
+                         {{"algorithm", "choco-sgd"}, {"preset", "tuned"}},
+                         {{"algorithm", "choco-sgd"}, {"preset", "tuned"}, {"overlap", "delayed"}}}) {
+    SCOPED_TRACE(describe(sets));
+    Log log = Log::silent();
+    sim::SimulationSetup setup = setup_of(joined({unstable, sets}), 6);
+    expect_equal_results(setup);
+    setup.log = &log;
+    ASSERT_TRUE(sim::simulate_in_lockstep(setup));
+    EXPECT_GT(log.problems(), 0u);
+  }
+}
 
 // The last three must not take the way of dense_mixing.h.
 TEST(Lockstep, DenseGraphsHaveTheResultsOfTheEngine) {
@@ -189,10 +356,10 @@ TEST(Lockstep, DenseGraphsHaveTheResultsOfTheEngine) {
 }
 
 TEST(Lockstep, ResultsDoNotDependOnTheThreads) {
-  for (const char* algorithm : {"choco-sgd", "all-reduce"}) {
-    sim::SimulationSetup setup =
-        setup_of({{"algorithm", algorithm}, {"trainer.dimension", "20000"}, {"trainer.steps", "5"}}, 40,
-                 "{latency: {uniform: [1 ms, 5 ms]}}");
+  for (const char* algorithm : {"choco-sgd", "all-reduce", "auto"}) {
+    Sets sets = {{"algorithm", algorithm}, {"trainer.dimension", "20000"}, {"trainer.steps", "5"}};
+    if (sets.front().second == "auto") sets = joined({sets, kAdamW, kClipping, {{"exact_steps", "1"}}});
+    sim::SimulationSetup setup = setup_of(sets, 40, "{latency: {uniform: [1 ms, 5 ms]}}");
     setup.threads = 1;
     const sim::SimulationOutcome alone = sim::simulate_in_lockstep(setup).value();
     setup.threads = 5;
@@ -222,19 +389,17 @@ TEST(Lockstep, LeavesOtherRunsToTheEngine) {
   EXPECT_EQ(sim::describe_fastest_way(setup_of({{"algorithm", "d-psgd"}}, 8)), "simulating in lockstep");
   EXPECT_EQ(sim::describe_fastest_way(setup_of({{"algorithm", "ad-psgd"}}, 8)),
             "simulating on the engine, because the run is not synchronous");
-  for (const Sets& sets :
-       std::vector<Sets>{{{"algorithm", "auto"}},
-                         {{"algorithm", "d-psgd"}, {"trainer.optimizer.name", "adamw"}, {"lr_scale", "auto"}},
-                         {{"algorithm", "d-psgd"}, {"trainer.optimizer.clip", "1"}},
-                         {{"algorithm", "d-psgd"}, {"buffer_mib", "0.01"}},
-                         {{"algorithm", "d-psgd"}, {"overlap", "delayed"}}})
+  for (const Sets& sets : std::vector<Sets>{{{"synchronization.fragments", "4"}},
+                                            {{"algorithm", "d-psgd"}, {"buffer_mib", "0.01"}},
+                                            {{"algorithm", "d-psgd"}, {"overlap", "layerwise"}}})
     EXPECT_NE(sim::obstacle_to_lockstep(setup_of(sets, 8)), "") << describe(sets);
   EXPECT_EQ(sim::obstacle_to_lockstep(
                 setup_of({{"algorithm", "d-psgd"}}, 8, "{links: [{from: 0, to: 1, loss: 0.1}]}")),
             "the network has lossy links");
-  for (const char* network : {"{per_message: 1 ms}", "{racks: [{peers: 0-3, uplink: 1 Mbit/s}]}",
-                              "{nic_bandwidth: 1 Mbit/s, stragglers: [{peer: 1, factor: 2}]}"})
-    EXPECT_NE(sim::obstacle_to_lockstep(setup_of({{"algorithm", "d-psgd"}}, 8, network)), "") << network;
+  EXPECT_NE(sim::obstacle_to_lockstep(setup_of({{"algorithm", "d-psgd"}}, 8, "{per_message: 1 ms}")), "");
+  EXPECT_EQ(
+      sim::obstacle_to_lockstep(setup_of({{"trainer.dimension", "1000000"}}, 8, "{nic_bandwidth: 5 Mbit/s}")),
+      "the run exchanges fragments");
   const auto on_slow_links = [](const char* family) {
     const Sets sets = {{"algorithm", "d-psgd"}, {"topology.family", family}};
     return sim::obstacle_to_lockstep(setup_of(sets, 8, "{latency: 30 ms}"));
@@ -244,47 +409,6 @@ TEST(Lockstep, LeavesOtherRunsToTheEngine) {
   sim::SimulationSetup faulty = setup_of({{"algorithm", "d-psgd"}}, 8);
   faulty.faults.loss = 0.01;
   EXPECT_EQ(sim::simulate_fastest_way(faulty).value().summary.transport, "simulated");
-}
-
-// Peer 0 sends 1,000 bytes with their header over a link of 1 MB/s, and peer 1 replies in a second phase.
-TEST(StepClock, AddsComputationTransfersAndLatencies) {
-  const sim::NetworkOptions network =
-      sim::parse_network("{compute: 10 ms, latency: 3 ms, control: 0 s, bandwidth: 1 MB/s}", "network")
-          .value();
-  const TrainerOptions training;
-  std::vector<Duration> ends;
-  std::unique_ptr<sim::StepClock> clock;
-  const auto on_step = [&](PeerId peer, std::uint64_t) {
-    if (peer == 0) ends.push_back(clock->costs(peer).elapsed());
-  };
-  clock = sim::StepClock::create(network, training, {.peers = 2, .on_step = on_step});
-  for (int step = 0; step < 3; ++step) {
-    clock->add_step({{.from = 0, .to = 1, .sent_in = 0, .used_in = 0, .bytes = 936},
-                     {.from = 1, .to = 0, .sent_in = 1, .used_in = 1, .bytes = 936}});
-  }
-  clock->add_step({});
-  clock->finish();
-
-  ASSERT_EQ(ends.size(), 4u);
-  const Duration acknowledgement = 36us;  // it precedes the reply
-  EXPECT_EQ(ends[2] - ends[1], 10ms + 2 * (1ms + 3ms) + acknowledgement);
-  EXPECT_EQ(ends[3] - ends[2], 10ms);
-  EXPECT_EQ(clock->costs(0).bytes_sent, 3u * 1036);
-  EXPECT_EQ(clock->costs(0).computed, 40ms);
-}
-
-TEST(StepClock, StepWithoutComputationBeginsWithItsExchange) {
-  const sim::NetworkOptions network =
-      sim::parse_network("{compute: 10 ms, latency: 3 ms, control: 0 s}", "network").value();
-  const TrainerOptions training;
-  const auto clock =
-      sim::StepClock::create(network, training, {.peers = 2, .on_step = [](PeerId, std::uint64_t) {}});
-  clock->add_step({{.from = 0, .to = 1, .bytes = 8}, {.from = 1, .to = 0, .bytes = 8}}, /*computes=*/false);
-  clock->add_step({});
-  clock->finish();
-
-  EXPECT_EQ(clock->costs(0).waited, 2 * 3ms);  // for the grant, and for the payload
-  EXPECT_EQ(clock->costs(0).computed, 10ms);
 }
 
 }  // namespace

@@ -6,8 +6,8 @@ simulator_options = {'env': {'SOURCE_ROOT': meson.project_source_root()}}
 simulator_test = executable('simulator_test',
   'checkers_test.cc', 'combinations_test.cc', 'defaults_test.cc', 'diloco_test.cc', 'elastic_test.cc',
   'files_test.cc', 'fusion_test.cc', 'identities_test.cc', 'methods_test.cc', 'priority_scheduling_test.cc',
-  'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc', 'streaming_test.cc',
-  'survey_test.cc',
+  'predicted_plan_test.cc', 'round_time_test.cc', 'routing_test.cc', 'server_test.cc', 'simulation_test.cc',
+  'streaming_test.cc', 'survey_test.cc',
   override_options: optimized, dependencies: simulator_test_deps)
 gtests += {'program': simulator_test, 'common': simulator_options, 'tests': {
   # Checks the compatibility table: supported combinations must run, and the others must be rejected.
@@ -33,10 +33,10 @@ settings_test = executable('settings_test', 'every_key_test.cc', 'new_algorithm_
   override_options: optimized, dependencies: simulator_test_deps)
 gtests += {'program': settings_test, 'common': simulator_options, 'tests': {'settings': ['*']}}
 
-lockstep_test = executable('lockstep_test', 'lockstep_test.cc',
+lockstep_test = executable('lockstep_test', 'lockstep_test.cc', 'step_clock_test.cc',
   override_options: unoptimized, dependencies: [simulator_dep, gtest_dep])
-gtests += {'program': lockstep_test, 'tests': {'lockstep': ['*']}}
+gtests += {'program': lockstep_test, 'tests': {'lockstep': ['*', {'timeout': 600}]}}
 gtests += {'program': lockstep_test, 'tests': {
   'many-lockstep-cases': ['All/*',
-    {'suite': 'long', 'timeout': 900, 'env': {'GOSSAMER_LOCKSTEP_CASES': '40'}}],
+    {'suite': 'long', 'timeout': 2400, 'env': {'GOSSAMER_LOCKSTEP_CASES': '40'}}],
 }}

@@ -290,7 +290,7 @@ TEST(EdgeList, RejectsMalformedLines) {
       {"3\n0 1\n1 x\n", "f:3:3:", "not a valid rank"},
       {"3\n0 1\n1 3\n", "f:3:1:", "valid ranks are 0 to 2"},
       {"3\n0 1\n1 1\n", "f:3:1:", "itself"},
-      {"3\n0 1\n0 1\n", "f:3:1:", "duplicates"},
+      {"3\n0 1 0.25\n0 1 0.25\n", "f:3:1:", "duplicates"},
       {"3\n0 1 2 3\n", "f:2:1:", "expected \"u v\""},
       {"3\n0\n", "f:2:1:", "expected \"u v\""},
       {"0\n", "f:1:1:", "at least 1"},

@@ -60,6 +60,9 @@ def to_entries(array: "np.ndarray") -> dict:
     for matrix in array.reshape(-1, peers, peers):
         receivers, senders = matrix.nonzero()
         weights = matrix[receivers, senders].astype(float, casting="same_kind")
+        if not np.isfinite(weights).all():
+            i, j = np.argwhere(~np.isfinite(matrix))[0]
+            raise ValueError(f"the entry W[{i}, {j}] is {matrix[i, j]}, not a finite number; replace it")
         rounds.append(list(zip(senders.tolist(), receivers.tolist(), weights.tolist(), strict=True)))
     return {"peers": peers, "rounds": rounds}
 

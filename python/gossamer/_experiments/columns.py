@@ -13,6 +13,7 @@ NOTES = ("final", "tuned", "error", "directory")
 COLUMNS = ("seed", *PROGRESS, *METRICS, *NOTES)
 
 EXCLUDED = "excluded"
+JOINED = "joined"  # marks the first record of a peer that has joined the run in progress
 EVALUATION_COSTS = ["evaluation_seconds", "evaluation_bytes"]
 # The curves' names for what the peers have measured on their local models.
 LOCAL = {"test_loss": "local_test_loss", "accuracy": "local_accuracy"}

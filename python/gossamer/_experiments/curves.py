@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +13,7 @@ from .columns import (
     EVALUATION_COSTS,
     EXCLUDED,
     JOB_COLUMNS,
+    JOINED,
     LOCAL,
     LOGGED,
     METRICS,
@@ -22,6 +24,7 @@ from .columns import (
     unique_name,
     unique_names,
 )
+from .moments import at_moments
 from .spread import spreads_of
 
 if TYPE_CHECKING:
@@ -29,8 +32,8 @@ if TYPE_CHECKING:
 
 _BATCH_SHARE = "batch_share"  # with `balance`: the weight of a peer's loss in the mean
 _AVERAGED = {f"{AVERAGED_PREFIX}{name}": name for name in LOCAL}
+_TRAFFIC = "bytes_sent", "bytes_received"
 _IS_COMPLETE = " is complete"  # a temporary column
-_TIME_WINDOWS = 20
 # The config keys and sections in which the repetitions of an experiment may differ. The graph has a label.
 _INCIDENTAL = ("name.", "seed.", "seeds.", "topology.", "checkpoint.", "control.", "report.", "transport.")
 
@@ -103,10 +106,14 @@ def _is_asynchronous(config: dict[str, Any]) -> bool:
     return bool(config.get("synchronization.mode") == "async")
 
 
+def _is_simulated(config: dict[str, Any]) -> bool:
+    return "transport.backend" not in config  # a config lists the keys that apply to its run
+
+
 def _curve_of_run(
     run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame | None
 ) -> pandas.DataFrame:
-    """Returns the means of the peers' records, followed by the final results."""
+    """Returns the start and the means of the peers' records, followed by the final results."""
     import pandas
 
     final = _final_results(run, peers, records)
@@ -114,15 +121,41 @@ def _curve_of_run(
     rows = pandas.DataFrame({"step": []})
     if records is not None:
         rows = _mean_records(run, peers, records)
+    rows = _with_start(rows, run)
     if _reaches_end(rows, final, _is_asynchronous(run["config"])):
         last = last.combine_first(rows.tail(1).reset_index(drop=True))
         rows = rows.iloc[:-1]
-    return pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
+    rows = pandas.concat([rows.assign(final=False), last.assign(final=True)], ignore_index=True)
+    return without_early_payloads(rows)
+
+
+def without_early_payloads(rows: pandas.DataFrame) -> pandas.DataFrame:
+    """A peer that is behind may already have payloads which their senders count towards a later row."""
+    return rows.assign(bytes_received=rows.bytes_received.clip(upper=rows.bytes_sent))
+
+
+def _start(run: dict[str, Any]) -> dict[str, float]:
+    """Returns what is known of a run's first step without a measurement."""
+    start: dict[str, float] = dict.fromkeys([*PROGRESS, *COUNTERS], 0)
+    if run["first_step"] > 0:
+        return start | {"step": run["first_step"], "epoch": math.nan}
+    if "trainer.task" in run["config"]:  # a function's peers may begin with different weights
+        start["consensus_distance"] = 0
+    return start
+
+
+def _with_start(rows: pandas.DataFrame, run: dict[str, Any]) -> pandas.DataFrame:
+    import pandas
+
+    start = _start(run)
+    if rows.empty:
+        return pandas.DataFrame([start])
+    if rows.step.iloc[0] > start["step"]:
+        return pandas.concat([pandas.DataFrame([start]), rows], ignore_index=True)
+    return rows.fillna({name: pandas.Series([value]) for name, value in start.items()})
 
 
 def _reaches_end(rows: pandas.DataFrame, final: dict[str, Any], is_async: bool) -> bool:
-    if not len(rows):
-        return False
     if rows.step.iloc[-1] == final["step"]:
         return True
     return is_async and rows.seconds.iloc[-1] >= final["seconds"]
@@ -135,6 +168,7 @@ def _final_results(
     final = _other_results(counted).mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
     for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
         final[name] = run[name]
+    final["bytes_received"] = peers.bytes_received.mean()
     final |= counted[list(LOCAL)].mean().rename(LOCAL).to_dict()
     final["step"] = _final_step(run, peers, records)
     for name, values in _local_results(counted).items():
@@ -170,6 +204,8 @@ def _final_step(run: dict[str, Any], peers: pandas.DataFrame, records: pandas.Da
 def _mean_records(
     run: dict[str, Any], peers: pandas.DataFrame, records: pandas.DataFrame
 ) -> pandas.DataFrame:
+    finished = peers.query("finished").set_index("peer")
+    records, finished = _separate_memberships(records, finished, len(peers))
     metrics = records.select_dtypes("number").drop(columns=EVALUATION_COSTS, errors="ignore")
     metrics = metrics.rename(columns=LOCAL).rename(columns=_AVERAGED)
     is_excluded = records[EXCLUDED].astype(bool)
@@ -177,12 +213,23 @@ def _mean_records(
         metrics[name] = metrics[name].mask(is_excluded)
     metrics[EXCLUDED] = is_excluded.astype(float)
     metrics[_IS_COMPLETE] = _are_complete(run["config"], records).astype(float)
-    finished = peers.query("finished").set_index("peer")
     # A name such as `distance` has a suffix only among the final results, which have a column of that name.
     local = {each for name in _local_results(peers) for each in (name, name.removesuffix(LOGGED))}
+    by_step = _one_per_step(metrics)
     if _is_asynchronous(run["config"]):
-        return _mean_by_time(metrics, set(finished.index), local)
-    return _mean_by_step(metrics, finished, run["steps"], local)
+        return _mean_by_time(by_step, set(finished.index), local, run, len(peers))
+    return _mean_by_step(by_step, finished, run["steps"], local)
+
+
+def _separate_memberships(
+    records: pandas.DataFrame, finished: pandas.DataFrame, size: int
+) -> tuple[pandas.DataFrame, pandas.DataFrame]:
+    """Adds ``size`` to a peer's number whenever it joins, so that no row counts it while it is away."""
+    if JOINED not in records:
+        return records, finished
+    joins = records[JOINED].eq(True).groupby(records.peer).cumsum()
+    numbers = records.peer + size * joins
+    return records.assign(peer=numbers), finished.rename(index=numbers.groupby(records.peer).max())
 
 
 def _are_complete(config: dict[str, Any], records: pandas.DataFrame) -> pandas.Series:
@@ -196,6 +243,12 @@ def _are_complete(config: dict[str, Any], records: pandas.DataFrame) -> pandas.S
     return (records.reindex(columns=list(LOCAL)).notna().any(axis=1) & is_task) | is_rule
 
 
+def _is_local(name: str) -> bool:
+    """Returns whether a column of the curves is what each peer has measured by itself."""
+    common = (*PROGRESS, *COUNTERS, *_AVERAGED.values(), "consensus_distance", EXCLUDED, _IS_COMPLETE)
+    return name not in common and not name.startswith(AVERAGED_PREFIX)
+
+
 def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collection[str]) -> pandas.DataFrame:
     """Averages records whose index is a position and a peer. The columns ``local`` also get their spread.
 
@@ -207,9 +260,8 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collect
     has_left = records["seconds"].unstack().bfill().isna()
     has_left.loc[:, has_left.columns.isin(finished)] = False
     has_left |= records[EXCLUDED].unstack().ffill() > 0
-    common = {*PROGRESS, *COUNTERS, *_AVERAGED.values(), "consensus_distance"}
     for name in list(rows):
-        if name not in common and not name.startswith(AVERAGED_PREFIX):
+        if _is_local(name):
             latest = records[name].unstack().ffill().mask(has_left)  # one column per peer
             is_undefined = records[name].isna() & (records[_IS_COMPLETE] > 0)
             latest = latest.mask(is_undefined.unstack(fill_value=False)).where(rows[name].notna(), axis=0)
@@ -224,38 +276,55 @@ def _mean_of_peers(records: pandas.DataFrame, finished: set[int], local: Collect
     return rows
 
 
-def _mean_by_step(
-    metrics: pandas.DataFrame, finished: pandas.DataFrame, last_step: int, local: Collection[str]
-) -> pandas.DataFrame:
-    """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
+def _one_per_step(metrics: pandas.DataFrame) -> pandas.DataFrame:
+    """Combines the values that a peer has logged in one step. The index is the step and the peer."""
     by_step = metrics.groupby(["step", "peer"])
     records = by_step.mean()
     evaluated = records.columns.intersection([*LOCAL, *LOCAL.values()])
     records[evaluated] = by_step[evaluated].last()
+    return records
+
+
+def _mean_by_step(
+    records: pandas.DataFrame, finished: pandas.DataFrame, last_step: int, local: Collection[str]
+) -> pandas.DataFrame:
+    """Averages the peers' records of each step. ``finished`` has the totals of finished peers, by rank."""
     rows = _mean_of_peers(records, set(finished.index), local)
+    rows["seconds"] = records.seconds.groupby("step").max().cummax()
     # A peer that finishes early takes part in the remaining rounds, without recording them.
     early = finished[finished.steps < last_step]
-    for name in records.columns.intersection(["bytes_sent", "bytes_received"]):
+    for name in _TRAFFIC:
         counts = records[name].unstack().reindex(rows.index.union([last_step]))
         counts.loc[last_step] = counts.loc[last_step].fillna(early[name])
         rows[name] = counts.interpolate("index", limit_area="inside").mean(axis=1)
     return rows.reset_index()
 
 
-def _mean_by_time(metrics: pandas.DataFrame, finished: set[int], local: Collection[str]) -> pandas.DataFrame:
-    """Asynchronous peers reach a step at different times, so this averages their last records in a window."""
+def _mean_by_time(
+    records: pandas.DataFrame, finished: set[int], local: Collection[str], run: dict[str, Any], size: int
+) -> pandas.DataFrame:
+    """Asynchronous peers reach a step at different times, so this averages their states at common moments."""
     import pandas
 
-    windows = pandas.cut(metrics.seconds, _TIME_WINDOWS, labels=False).rename("window")
-    latest = metrics.groupby([windows, "peer"]).last()
+    start = _start(run)
+    measurements = list(filter(_is_local, records))
+    counters = records.columns.intersection([*COUNTERS, "bytes_sent"]).tolist()
+    records = records.reset_index()
+    first = records.groupby("peer", as_index=False).step.min()
+    starts = first[(first.step > start["step"]) & (first.peer < size)].assign(
+        **{name: start[name] for name in (*PROGRESS, *counters)}
+    )
+    records = pandas.concat([starts, records], ignore_index=True)
+    is_complete = records[_IS_COMPLETE] > 0
+    records[_IS_COMPLETE] = records[_IS_COMPLETE].where(is_complete)
+
+    latest = at_moments(records, counters, measurements, is_complete, _is_simulated(run["config"]))
     rows = _mean_of_peers(latest, finished, local)
-    rows["seconds"] = latest.seconds.groupby("window").max()
-    # A peer without a record in the window has not advanced.
-    rows["bytes_sent"] = latest.bytes_sent.unstack().ffill().fillna(0).mean(axis=1)
-    recorded = latest.step.unstack()
-    steps = recorded.ffill().fillna(0)
-    if finished:  # the job has gone on without the peers that had left
-        for peer in set(recorded.columns) - finished:
-            steps[peer] = steps[peer].where(recorded[peer].bfill().notna())
-    rows["step"] = steps.mean(axis=1)
+    rows["seconds"] = rows.index
+    for name in "step", *counters:
+        recorded = latest[name].unstack()
+        counts = recorded.ffill().fillna(dict.fromkeys(range(size), start[name]))
+        if finished:  # the job has gone on without the peers that had left
+            counts = counts.where(recorded.bfill().notna() | recorded.columns.isin(finished))
+        rows[name] = counts.mean(axis=1)
     return rows.reset_index(drop=True)

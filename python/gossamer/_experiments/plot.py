@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, get_args
@@ -25,6 +26,7 @@ Scale: TypeAlias = Literal["linear", "log"]
 _PANEL_WIDTH, _PANEL_HEIGHT = 3.4, 2.9  # inches
 _LOG_RATIO = 10
 _MARKS_PER_LINE = 3
+_STRAIGHT_RATIO = 1.05  # a logarithmic axis hardly bends a piece of a line whose ends differ by this factor
 
 
 def lines(
@@ -39,7 +41,8 @@ def lines(
 ) -> Figure:
     """Draws learning curves, with one panel for each ``x`` and each combination of the other axes.
 
-    Bars show the range of the seeds.
+    Bars show the range of the seeds. Between two measurements, a line has the values that ``table()``
+    interpolates, so it bends on a logarithmic axis.
 
     Args:
         results: The runs to compare.
@@ -221,32 +224,53 @@ def _draw_curve(
     """
     from .figure import style
 
-    at, seeds = _visible_points(axes, at, seeds)
-    if not len(at):
+    is_log = numpy.array([axes.get_xscale(), axes.get_yscale()]) == "log"
+    points = numpy.column_stack([at, seeds.mean(axis=0)])
+    visible = numpy.flatnonzero((points[:, is_log] > 0).all(axis=1))
+    if not len(visible):
         return
-    if marks_every_point:
-        marks = numpy.arange(len(at))
+    if marks_every_point:  # there is nothing between two values of a setting
+        path, positions = points[visible], numpy.arange(len(visible))
+        marks = positions
     else:
+        path, positions = _linear_path(points, visible, is_log)
         shown = runs.shown(line)
-        marks = _staggered_marks(len(at), shown.index(value), len(shown))
+        marks = _staggered_marks(len(visible), shown.index(value), len(shown))
 
     look = style(runs.axes[line].index(value))
-    axes.plot(at, seeds.mean(axis=0), markevery=list(marks), label=value, **look)
+    axes.plot(*path.T, markevery=list(positions[marks]), label=value, **look)
     if len(seeds) > 1:
-        low, high = seeds.min(axis=0), seeds.max(axis=0)
-        axes.vlines(at[marks], low[marks], high[marks], color=look["color"], linewidth=0.8, alpha=0.7)
+        marked = visible[marks]
+        low, high = seeds[:, marked].min(axis=0), seeds[:, marked].max(axis=0)
+        axes.vlines(at[marked], low, high, color=look["color"], linewidth=0.8, alpha=0.7)
 
 
-def _visible_points(
-    axes: Any, at: numpy.ndarray, seeds: numpy.ndarray
+def _linear_path(
+    points: numpy.ndarray, visible: numpy.ndarray, is_log: numpy.ndarray
 ) -> tuple[numpy.ndarray, numpy.ndarray]:
-    """Drops the points that a logarithmic axis cannot show."""
-    visible = numpy.ones(len(at), dtype=bool)
-    if axes.get_xscale() == "log":
-        visible &= at > 0
-    if axes.get_yscale() == "log":
-        visible &= seeds.mean(axis=0) > 0
-    return at[visible], seeds[:, visible]
+    """Returns vertices that interpolate linearly between the ``visible`` points, and the positions of those.
+
+    ``points`` has a row for each, and ``is_log`` says which of its two axes are logarithmic.
+    """
+    path, positions = [points[visible[0]]], [0]
+    for previous, index in itertools.pairwise(visible):
+        start, end = points[previous], points[index]
+        if index > previous + 1:
+            path.append(numpy.full(2, math.nan))  # leaves a gap
+        else:
+            shares = {share for pair in zip(start[is_log], end[is_log]) for share in _bends(*pair)}
+            path += [start + share * (end - start) for share in sorted(shares)]
+        positions.append(len(path))
+        path.append(end)
+    return numpy.array(path), numpy.array(positions)
+
+
+def _bends(start: float, end: float) -> list[float]:
+    """Returns the shares of the way between two positive numbers at which a line needs further vertices."""
+    if math.isinf(start + end):
+        return []
+    pieces = math.ceil(abs(math.log(end) - math.log(start)) / math.log(_STRAIGHT_RATIO))
+    return [(value - start) / (end - start) for value in numpy.geomspace(start, end, pieces + 1)[1:-1]]
 
 
 def _staggered_marks(points: int, line: int, line_count: int) -> numpy.ndarray:

@@ -6,13 +6,14 @@ import contextlib
 import gc
 import itertools
 import json
+import math
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from .._runtime.errors import Error
-from .columns import COUNTERS, EXCLUDED, LOCAL, LOGGED, PROGRESS, RECORDED, unique_names
+from .columns import COUNTERS, EXCLUDED, JOINED, LOCAL, LOGGED, PROGRESS, RECORDED, unique_names
 
 if TYPE_CHECKING:
     import pandas
@@ -47,6 +48,26 @@ def read_records(files: Iterable[Path], reserved: Iterable[str]) -> pandas.DataF
     own = own.astype(dict.fromkeys(not_parsed, float))
     own[EXCLUDED] = own[EXCLUDED].eq(True) if EXCLUDED in own else False
     return own.join(scalars.rename(columns=unique_names(scalars, [*reserved, *own], LOGGED)))
+
+
+def mark_joins(records: pandas.DataFrame, incidents: Path) -> pandas.DataFrame:
+    """Adds the column JOINED if the file ``incidents`` says that a peer has joined or returned."""
+    if records.empty or not incidents.exists():
+        return records
+    left: dict[int, float] = {}  # the time at which each peer was last found to be gone
+    first_records = []
+    for line in incidents.read_bytes().splitlines():
+        try:
+            incident = json.loads(line)
+        except ValueError:  # a crash has truncated it
+            continue
+        peer = incident["peer"]
+        if incident["kind"] in ("failure", "departure"):
+            left[peer] = incident["seconds"]
+        elif incident["kind"] == "join":
+            later = records[(records.peer == peer) & (records.seconds > left.get(peer, -math.inf))]
+            first_records += list(later.index[:1])
+    return records.assign(**{JOINED: records.index.isin(first_records)}) if first_records else records
 
 
 def _parse(file: Path) -> list[dict[str, Any]]:

@@ -19,6 +19,7 @@ from .columns import (
     EVALUATION_COSTS,
     EXCLUDED,
     JOB_COLUMNS,
+    JOINED,
     LOCAL,
     LOGGED,
     PEER_COLUMNS,
@@ -26,8 +27,9 @@ from .columns import (
     SETTING,
     unique_names,
 )
+from .csv_files import read_csv
 from .curves import CurveCache
-from .records import read_records
+from .records import mark_joins, read_records
 
 if TYPE_CHECKING:
     import pandas
@@ -63,7 +65,9 @@ class Results:
             ``parameters``, ``finished``, ``job_seconds``, ``job_bytes_sent``, ``utilization`` (from 0 to 1),
             ``speed_vs_fastest``, and ``config``, a dict of all settings with dotted keys. The other
             final results of ``evaluate`` follow, with the prefix ``averaged_``. All its results are means
-            over the peers.
+            over the peers. ``steps`` is the largest number that a peer has taken, which in an asynchronous
+            run can exceed the job's steps. ``first_step`` is 0, unless the run has resumed without the
+            records of its earlier steps. Its times and traffic then count from that step.
         peers: One row per run and ``peer``: ``steps``, its ``step_share`` of all peers' steps, ``rounds``,
             ``seconds``, ``compute_s``, ``wait_s``, ``bytes_sent``, ``bytes_received``, the ``test_loss`` and
             ``accuracy`` of the final local model, its ``distance`` from the averaged model, ``finished``, the
@@ -76,6 +80,7 @@ class Results:
             ``consensus_distance``, the other columns of ``peer-*.jsonl``, and every logged scalar. A scalar
             with the name of another column gets the suffix ``_logged``. Values of the averaged model have the
             prefix ``averaged_``. A step in which a name was logged several times has a row for each value.
+            If a peer has joined or returned to an elastic run, ``joined`` marks its first record.
         labels: The names of the label columns.
         values: The return values of the function, by run and by the rank of its process. A crashed peer has
             None, and so do the runs of ``results()``. If a peer is a node of several processes, ``peers`` has
@@ -98,7 +103,11 @@ class Results:
         Each test result of the local models also has its standard deviation, minimum and maximum over the
         peers, as in ``local_accuracy_std``, ``local_accuracy_min`` and ``local_accuracy_max``.
         ``final`` marks the row with the final results. Where only some peers have measured their local model,
-        the others count with their previous value. Asynchronous runs have one row per time window.
+        the others count with their previous value.
+
+        Each run begins with its ``first_step``. ``seconds`` is the time at which the last peer has completed
+        the step. In an asynchronous run, a row has each peer's state at that time, interpolated between its
+        records, and ``step`` is the mean of their counts of the job's steps.
         """
         return self._cache.get(self.runs, self.peers, self.metrics, list(self.labels))
 
@@ -182,11 +191,7 @@ def is_sweep(directory: Path) -> bool:
 
 def read_sweep(directory: Path) -> pandas.DataFrame:
     """Returns the table that ``sweep()`` wrote."""
-    import pandas
-
-    read = functools.partial(
-        pandas.read_csv, directory / "results.csv", keep_default_na=False, na_values=[""]
-    )
+    read = functools.partial(read_csv, directory / "results.csv")
     rows = read(low_memory=False)
     # A label such as "1.10" only looks like a number, and differs from "1.1".
     for axis, texts in read(usecols=range(rows.columns.get_loc("seed")), dtype=str).items():
@@ -222,8 +227,9 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     processes = max(size, max(values, default=-1) + 1)
     peers = _peer_totals(summary, size, values if processes == size else {})
 
-    reserved = {*labels, *LOCAL.values(), "final"}  # columns of the curves
+    reserved = {*labels, *LOCAL.values(), "final", JOINED}  # columns of the curves
     metrics = read_records((directory / f"peer-{rank}.jsonl" for rank in range(size)), reserved)
+    metrics = mark_joins(metrics, directory / "incidents.jsonl")
     for cost in EVALUATION_COSTS:
         totals = metrics.groupby("peer")[cost].sum() if cost in metrics else {}
         peers[cost] = peers.peer.map(totals).fillna(0.0)
@@ -265,6 +271,7 @@ def _run_totals(summary: dict[str, Any], config: dict[str, Any]) -> dict[str, An
     bytes_by_machine = [machine["bytes_sent"] for machine in job.get("machines", [])]
     return {
         "steps": max((peer["steps"] for peer in summary["peers"]), default=0),
+        "first_step": summary.get("first_step", 0),
         "seconds": summary["wall_s"],
         "bytes_sent": summary["bytes_sent_per_peer"],
         "test_loss": summary["mean_model"]["loss"],

@@ -142,8 +142,13 @@ class Combination:
         # The seeds were measured at different x, so interpolate within the range that all of them cover.
         first = max(each[0, 0] for each in points)
         last = min(each[-1, 0] for each in points)
-        grid = numpy.unique(points[0][:, 0].clip(first, last))
-        return grid, numpy.array([numpy.interp(grid, *each.T) for each in points])
+        grid = numpy.unique(numpy.concatenate(points)[:, 0].clip(first, last))
+        # Where x stands still, as the traffic does in local steps, a line arrives and leaves at different y.
+        arriving = numpy.array([numpy.interp(-grid, -each[::-1, 0], each[::-1, 1]) for each in points])
+        leaving = numpy.array([numpy.interp(grid, *each.T) for each in points])
+        stands_still = numpy.concatenate([each[1:, 0][numpy.diff(each[:, 0]) == 0] for each in points])
+        jumps = numpy.flatnonzero(numpy.isin(grid, stands_still))
+        return numpy.insert(grid, jumps, grid[jumps]), numpy.insert(leaving, jumps, arriving[:, jumps], 1)
 
 
 class Runs:
@@ -317,13 +322,13 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
 
     ``at`` is another column and its target. The result is NaN if it cannot be determined.
     """
+    points = run
+    if at and (name in PROGRESS or at[0] in PROGRESS):  # only these rows are the points of a figure's line
+        points = run.dropna(subset=[name, at[0]])
 
     def measured(column: str) -> tuple[numpy.ndarray, numpy.ndarray]:
-        known = run[run[column].notna()]
-        steps, values = known["step"].to_numpy(float), known[column].to_numpy(float)
-        if column in PROGRESS and len(steps) and steps[0] > 0:  # they start at zero
-            return numpy.append(0, steps), numpy.append(0, values)
-        return steps, values
+        known = points[points[column].notna()]
+        return known["step"].to_numpy(float), known[column].to_numpy(float)
 
     steps, values = measured(name)
     if not len(values):
@@ -335,6 +340,8 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
     # A final value does not say when it was reached.
     if not len(reached) or not (column in PROGRESS or _has_curve(run, column)):
         return math.nan
+    if column in PROGRESS and target < reached[0]:
+        return math.nan
     sign = _direction(column, reached[0], target)
     after = numpy.flatnonzero(sign * reached >= sign * target)
     if not after.size:
@@ -343,9 +350,4 @@ def _value(run: pandas.DataFrame, name: str, at: tuple[str, float] | None) -> fl
         return math.nan
     pair = slice(max(after[0] - 1, 0), after[0] + 1)  # the measurements just before and after the target
     step = numpy.interp(sign * target, sign * reached[pair], target_steps[pair])
-    # Models improve fastest at first, so interpolating from step 0 would underestimate them.
-    if column in PROGRESS and name not in PROGRESS and step > 0:
-        steps, values = steps[steps > 0], values[steps > 0]
-    if not len(steps):
-        return math.nan
     return float(numpy.interp(step, steps, values, left=math.nan))

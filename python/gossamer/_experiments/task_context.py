@@ -13,6 +13,7 @@ from .._core import TaskConfig
 from .task import Task
 from .task_data import SampleSet
 from .task_evaluation import TaskTester
+from .task_memory import explaining_failed_allocations
 from .task_model import TaskModel
 from .task_passes import TaskPasses
 from .task_slices import SliceRunner
@@ -26,8 +27,13 @@ class TaskParts(NamedTuple):
 
 @contextlib.contextmanager
 def open_parts(task: Task, config: TaskConfig) -> Iterator[TaskParts]:
-    """Afterwards restores the global state of PyTorch. Raises ConfigError for an unsupported model."""
-    with contextlib.ExitStack() as restore:
+    """Afterwards restores the global state of PyTorch.
+
+    Raises:
+        ConfigError: The model is not supported.
+        Error: An allocation has failed, here or in the caller's block.
+    """
+    with explaining_failed_allocations(), contextlib.ExitStack() as restore:
         restore.enter_context(torch.inference_mode(False))
         restore.enter_context(torch.enable_grad())
         # Equal calls must give equal results, also in the processes of a sweep, which have one thread each.

@@ -14,11 +14,11 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_map, tree_map_only
 
 from .._core import TestRows
-from .._runtime.errors import Error
+from .._runtime.errors import ConfigError, Error
 from .task import Task, describe_error
 from .task_data import SampleSet, are_labels, rows_of_tests
 from .task_model import TaskModel, Tensors, copy_modules
-from .task_outputs import predict_all
+from .task_outputs import as_loss, predict_all
 from .task_slices import seed_generator
 from .task_state import SharedState
 
@@ -85,7 +85,9 @@ class TaskTester:
             targets = samples.targets(rows)
             counts = _count_correct(outputs, targets).tolist()
             kept = _copy(outputs) if self._task.metrics else ()
-            loss = self._task.loss(outputs, targets.clone()).item()
+            loss = as_loss(self._task.loss(outputs, targets.clone())).item()
+        except ConfigError:
+            raise
         except Exception as error:
             raise Error(f"the task failed on a test batch: {describe_error(error)}") from error
         return _basic_scores(loss, counts) | self._measure(kept, targets)
@@ -100,7 +102,7 @@ class TaskTester:
             outputs = self._model.call(module, state, self._transform(inputs))
             counts = _count_correct(outputs, targets)
             kept = _copy(outputs) if self._task.metrics else ()
-            return self._task.loss(outputs, targets.clone()), counts, kept
+            return as_loss(self._task.loss(outputs, targets.clone())), counts, kept
 
         before = None if self._has_stacked else SharedState(model=module)
         rows = rows.to(self._model.device)

@@ -27,7 +27,7 @@ class TaskModel:
     Attributes:
         module: Has the initial values. Only its copies compute.
         parameters: The trainable ones, in the order of a vector of weights.
-        buffers: Those that an average of models averages come first, as the trainer expects.
+        buffers: The floating-point ones come first, as the trainer expects.
         size: The length of a vector of weights.
 
     Raises:

@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
 
+from .._runtime.errors import ConfigError
+
 _BATCH_SIZE = 1024
 
 
@@ -56,3 +58,11 @@ def _join_leaf(parts: tuple[Any, ...], sizes: list[int]) -> Tensor | None:
         if [part.shape for part in parts] == [(*before, length * size / sizes[0], *after) for size in sizes]:
             return torch.cat(parts, dimension)
     raise _CannotJoinError
+
+
+def as_loss(result: Any) -> Tensor:
+    """Returns the result of a task's loss. Raises ConfigError unless it is a scalar tensor."""
+    if isinstance(result, Tensor) and result.ndim == 0:
+        return result
+    found = f"the shape {tuple(result.shape)}" if isinstance(result, Tensor) else f"a {type(result).__name__}"
+    raise ConfigError(f"the task's loss must return the batch's mean as a scalar tensor, not {found}")

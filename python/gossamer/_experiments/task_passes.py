@@ -15,6 +15,7 @@ from .._runtime.errors import ConfigError, Error
 from .task import Task, describe_error
 from .task_data import SampleSet, are_labels
 from .task_model import USE_FUNCTION, TaskModel, Tensors, copy_modules
+from .task_outputs import as_loss
 from .task_slices import SliceRunner, seed_generator
 from .task_state import SharedState
 
@@ -163,12 +164,7 @@ class TaskPasses:
         outputs = self._model.call(self._own.module, tensors, inputs)
         if state and state.changed_attribute():
             self._runner.is_thread_safe = False  # the loss may take a value from the model in that way
-        loss = self._task.loss(outputs, targets)
-        if not isinstance(loss, Tensor) or loss.ndim != 0:
-            found = (
-                f"the shape {tuple(loss.shape)}" if isinstance(loss, Tensor) else f"a {type(loss).__name__}"
-            )
-            raise ConfigError(f"the task's loss must return the batch's mean as a scalar tensor, not {found}")
+        loss = as_loss(self._task.loss(outputs, targets))
         return loss, (), {name: tensors[name].detach() for name in buffers}
 
     def _explain(self, error: Exception, rows: Tensor) -> NoReturn:

@@ -14,6 +14,7 @@ from .task import Task
 from .task_context import TaskParts, open_parts
 from .task_data import describe_samples, to_rows
 from .task_evaluation import Scores
+from .task_memory import check_models_fit
 from .task_model import Tensors
 from .task_passes import PeerSlice
 
@@ -26,6 +27,7 @@ def open_stacked(task: Task, config: TaskConfig, ranks: Sequence[int]) -> Iterat
     """Raises ConfigError for an unsupported model, or if the samples do not suffice for the run."""
     plan = TaskPlan.create(config, describe_samples(task))
     with open_parts(task, config) as parts:
+        check_models_fit(parts.model, len(ranks), parts.model.device, config)
         yield StackedTask(parts, plan, ranks)
 
 

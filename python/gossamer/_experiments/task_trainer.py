@@ -12,24 +12,27 @@ from torch import Tensor
 
 from .._core import GradientBatch, TaskConfig, TestRows, TorchModel, UntrainedKind
 from .._runtime.errors import ConfigError
+from .._state.averaged_model import is_copied
 from .._state.stored_form import MODEL_FILE_DTYPES
 from .task import Task
 from .task_context import TaskParts, open_parts
 from .task_data import describe_samples, to_rows
 from .task_evaluation import Scores
+from .task_memory import check_models_fit
 from .task_model import TaskModel, Tensors
 from .task_passes import PeerSlice
 
 
 @contextlib.contextmanager
-def open_task(task: Task, config: TaskConfig) -> Iterator[TorchModel]:
-    """Yields the object that the trainer calls. Raises ConfigError for an unsupported model."""
+def open_task(task: Task, config: TaskConfig, peers: int) -> Iterator[TorchModel]:
+    """Yields what the trainers of that many peers call. Raises ConfigError for an unsupported model."""
     with open_parts(task, config) as parts:
         if parts.model.dtype != torch.float32:
             raise ConfigError(
                 "the task's model is in float64, but the built-in algorithms train in float32; use float32, "
                 "or write the algorithm as a rule, which also runs in float64"
             )
+        check_models_fit(parts.model, peers, torch.device("cpu"), config)
         native = TorchModel.create(TaskTrainer(parts))
         native.samples = describe_samples(task)
         _add_tensors(native, parts.model)
@@ -83,6 +86,11 @@ class TaskTrainer:
         return self._tester.evaluate(
             matrix, self._split_buffers(_as_matrix(buffers, len(seeds))), tests, seeds
         )
+
+    def averaged_buffers(self, buffers: bytearray) -> list[int]:
+        """Takes the first peer's buffers, and returns the indices of those that are averaged."""
+        values = self._split_buffers(_as_matrix(buffers, 1))
+        return [index for index, value in enumerate(values.values()) if not is_copied(value[0])]
 
     def _compute_slice(
         self, host_weights: Tensor, buffers: Tensor, rows: Tensor, seeds: list[int]

@@ -5,11 +5,12 @@ driver state that do not survive a fork. The child therefore replaces itself wit
 """
 
 import contextlib
+import functools
 import os
 import pickle
 import sys
-from collections.abc import Callable
-from typing import NoReturn
+from collections.abc import Callable, Iterator
+from typing import Any, NoReturn
 
 from . import rng
 from .errors import ConfigError
@@ -41,8 +42,40 @@ def by_value(value: object) -> bytes:
     """
     import cloudpickle
 
-    try:
+    with _explaining_failure():
         return bytes(cloudpickle.dumps(value))
+
+
+class ModuleSnapshot:
+    """The user's modules, as they are at the first call of ``attach_to()``."""
+
+    @functools.cached_property
+    def _packer(self) -> Any:
+        from .shipment import Packer  # imports cloudpickle
+
+        return Packer()
+
+    def attach_to(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a copy of a function for one call in a new interpreter, which gets the modules with it.
+
+        The call unpickles them, so that a failure is reported like any other error of the function.
+
+        Raises:
+            ConfigError: As for ``by_value()``.
+        """
+        with _explaining_failure():
+            shipment, _ = self._packer.pack(function)
+        return functools.partial(_unpack_and_call, shipment)
+
+
+def _unpack_and_call(shipment: Any, *arguments: Any) -> Any:
+    return shipment.unpack()(*arguments)
+
+
+@contextlib.contextmanager
+def _explaining_failure() -> Iterator[None]:
+    try:
+        yield
     except Exception as error:
         raise ConfigError(
             "on a host with GPUs, the function runs in new processes, so it, its arguments, the global "

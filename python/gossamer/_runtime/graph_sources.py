@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy
 
-from .._core import PLACEMENT_KEYS, WEIGHT_RULES, graph_of_matrix, interpret_weights, parse_yaml
+from .._core import PLACEMENT_KEYS, WEIGHT_RULES, graph_of_matrix, interpret_weights, name_key, parse_yaml
 from .._core import Topology as NativeTopology
 from .errors import ConfigError
 from .validate import to_json, to_plain
@@ -84,11 +84,12 @@ def _rule_of_graphs(graphs: list[Any]) -> str | None:
 
 def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dict[str, Any]:
     """Returns the entry of ``schedule`` for a graph or matrix."""
+    rule = weights and str(weights)
     if is_graph(item):
         edges, directed = _graph_edges(item, ranks)
     else:
-        edges, directed = graph_of_matrix(item.entries, item.size)
-    edges = interpret_weights(edges, directed, len(ranks), weights and str(weights))
+        edges, directed = graph_of_matrix(item.entries, item.size, rule)
+    edges = interpret_weights(edges, directed, len(ranks), rule)
     # The parallel links of a multigraph are one edge.
     entries: list[list[float]] = [list(ends) for ends in {(u, v) for u, v, w in edges if w is None}]
     entries += [[u, v, w] for u, v, w in edges if w is not None]
@@ -99,16 +100,21 @@ def _round_section(item: Any, ranks: dict[Any, int], weights: str | None) -> dic
 def _list_peers(graphs: list[Any], ranks: dict[Any, int]) -> list[Any]:
     """Returns the list of peers that the nodes have in an imported file, if they are named or placed."""
     placements: dict[Any, dict[str, Any]] = {node: {} for node in sorted(ranks, key=ranks.__getitem__)}
+    spellings: dict[Any, Any] = {}
     for graph in graphs:
         for node, attributes in graph.nodes(data=True):
+            peer = _peer_of(node)
+            spellings.setdefault(peer, node)
             for key in attributes.keys() & PLACEMENT_KEYS:
                 value = to_plain(attributes[key])
-                if placements[node].setdefault(key, value) != value:
-                    raise ConfigError(f"the rounds differ in the `{key}` of node {node}; set it only once")
+                if placements[peer].setdefault(key, value) != value:
+                    raise ConfigError(
+                        f"two spellings or rounds differ in the `{key}` of node {node}; set it only once"
+                    )
     if not any(isinstance(node, str) or placement for node, placement in placements.items()):
         return []
     # The text of another object may differ between processes.
-    ids = [node if isinstance(node, str) else ranks[node] for node in placements]
+    ids = [spellings[peer] if isinstance(peer, str) else ranks[peer] for peer in placements]
     nodes = [{"id": name, **placement} for name, placement in zip(ids, placements.values())]
     # The importer validates a whole graph, so it gets a path through the nodes.
     edges = [{"source": u, "target": v} for u, v in zip(ids, ids[1:])]
@@ -123,6 +129,8 @@ def _split_rounds(source: Any) -> list[Any]:
     if isinstance(source, Sequence) and all(is_graph(item) or _to_array(item).ndim == 2 for item in source):
         return [round for item in source for round in _split_rounds(item)]
     array = _to_array(source)
+    if array.ndim in (2, 3) and array.shape[-1] == array.shape[-2] and array.dtype.kind in "OU":
+        _check_cells(array)
     if array.ndim not in (2, 3) or array.dtype.kind not in "biuf":
         raise TypeError(
             "topology must be a family name, file, dict, networkx graph, real matrix, or a sequence of "
@@ -136,6 +144,16 @@ def _split_rounds(source: Any) -> list[Any]:
     if array.ndim == 2:
         return [_to_matrix(array)]
     return [_to_matrix(array[round]) for round in range(array.shape[0])]
+
+
+def _check_cells(array: Any) -> None:
+    """Raises ``ConfigError`` for the first entry that is no number."""
+    for (*_, row, column), cell in numpy.ndenumerate(array.astype(object)):
+        weight = _to_weight(cell)
+        if weight is None or not math.isfinite(weight):
+            raise ConfigError(
+                f"the entry W[{row}, {column}] is {cell!r:.80}, not a finite number; replace it"
+            )
 
 
 def _to_array(value: Any) -> Any:
@@ -162,11 +180,16 @@ def _to_matrix(array: Any) -> _Matrix:
     return _Matrix(array.shape[0], list(entries))
 
 
+def _peer_of(node: Any) -> Any:
+    """Returns the key of a node in the ranks, which is the same for all spellings of a name."""
+    return name_key(node) if isinstance(node, str) else node
+
+
 def _assign_ranks(item: Any) -> dict[Any, int]:
     """Uses node ids 0 to n - 1 as ranks, as topology files do. Other nodes are ranked in insertion order."""
     if not is_graph(item):
         return {rank: rank for rank in range(item.size)}
-    nodes = list(item)
+    nodes = list(dict.fromkeys(map(_peer_of, item)))
     if {str(node) for node in nodes} == {str(rank) for rank in range(len(nodes))}:
         return {node: int(node) for node in nodes}
     return {node: rank for rank, node in enumerate(nodes)}
@@ -174,7 +197,8 @@ def _assign_ranks(item: Any) -> dict[Any, int]:
 
 def _graph_edges(graph: Any, ranks: dict[Any, int]) -> tuple[_Edges, bool]:
     """Returns ``(sender, receiver, weight)`` for each edge, and whether the edges are directed."""
-    edges = [(ranks[u], ranks[v], _to_weight(weight)) for u, v, weight in graph.edges(data="weight")]
+    rank_of = {node: ranks[_peer_of(node)] for node in graph}
+    edges = [(rank_of[u], rank_of[v], _to_weight(weight)) for u, v, weight in graph.edges(data="weight")]
     if not graph.is_directed():
         edges = [(min(u, v), max(u, v), weight) for u, v, weight in edges]
     return edges, graph.is_directed()

@@ -20,7 +20,7 @@ from typing import Any, NoReturn, TypeVar
 from .._core import ErrorCode, exit_code, temporary_key
 from . import clean_exit, rng, torch_ports
 from .errors import Error, PeerLostError
-from .forks import by_value, forks_suffice, in_new_interpreter
+from .forks import ModuleSnapshot, by_value, forks_suffice, in_new_interpreter
 from .peer import WorkerHandle, close_at_exit
 
 T = TypeVar("T")
@@ -66,7 +66,7 @@ def run_processes(function: Callable[[], T], peers: int) -> list[T]:
     serialize: Callable[[Any], bytes] = pickle.dumps
     forks = forks_suffice()
     if not forks:
-        task = functools.partial(_call_pickled, by_value(task))
+        task = ModuleSnapshot().attach_to(task)
         serialize = by_value
 
     pids: list[int] = []
@@ -278,11 +278,6 @@ def _fork(child: Callable[[], NoReturn], rank: int, environment: dict[str, str])
         child()
     finally:
         os._exit(1)
-
-
-def _call_pickled(function: bytes) -> Any:
-    """Unpickles late, so that a failure is reported like any other error of the peer."""
-    return pickle.loads(function)()
 
 
 def _run_script(function: Callable[[], Any]) -> Any:

@@ -58,6 +58,7 @@ _MAX_TIMEOUT_S = 365 * 24 * 3600
 
 # Marks the logged values that describe the averaged model.
 AVERAGED_PREFIX = "averaged_"
+MAX_LEAD_STEPS: int = Reporter.MAX_LEAD_STEPS  # see kMaxLeadSteps
 # The private setting with which an integration says that its framework has resumed the run.
 CONTINUES = "_continues"
 
@@ -518,6 +519,13 @@ class WorkerHandle:
         if self.active:
             with self.guard():
                 self.reporter.end_evaluation(True)
+
+    @contextlib.contextmanager
+    def setting_up(self) -> Iterator[None]:
+        """Keeps the block out of the training time, whose clock has run since the worker's start."""
+        start, waited = self.reporter.seconds(), self.stats()["waited_s"]
+        yield
+        self.reporter.leave_out_setup(self.reporter.seconds() - start, self.stats()["waited_s"] - waited)
 
     def checkpoint_path(self, directory: StrPath) -> str:
         """Returns where the checkpoints for ``directory`` go. The runs of a sweep must not share any."""

@@ -205,7 +205,7 @@ class Session:
             self._peer.exchange.gradient([_check_array(gradient, self._shape)], lr)
 
     def begin_update(self, model: Array, momentum: float) -> None:
-        """Lets ``exchange()`` damp the update of a matrix, and send the model that the momentum predicts.
+        """Lets a delayed ``exchange()`` damp the update, and send the model that the momentum predicts.
 
         The call is optional. Make it just before the local update. It may wait for the previous exchange and
         apply its result to the model in place.

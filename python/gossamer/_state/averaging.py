@@ -1,7 +1,6 @@
 """Makes tensors that gossip does not exchange, such as buffers, equal on all processes.
 
-``is_copied()`` is the only rule for them. Evaluations, final models and simulations apply it directly, and
-checkpoints store its result.
+These collectives follow the rule of averaged_model.py.
 """
 
 import hashlib
@@ -10,53 +9,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 
 import numpy
 import torch
-from torch import Tensor, nn
-from torch.nn.utils.parametrizations import _SpectralNorm
-from torch.nn.utils.spectral_norm import SpectralNorm
+from torch import Tensor
 
 from .._comm.communicator import Communicator
 from .._comm.tensors import CHUNK_SIZE, as_bytes, from_bytes, is_dense, is_sharded, local
 from .._core import AverageBase
 from .._runtime.errors import ConfigError, SourceLostError
-
-
-def is_copied(value: Tensor, is_singular_vector: bool) -> bool:
-    """Returns whether the averaged model takes a tensor from the first peer, because a mean makes no sense.
-
-    Each element of any other tensor is the mean of the peers' finite values.
-
-    Args:
-        value: The first peer's value of a buffer or frozen parameter.
-        is_singular_vector: Whether it is one of the ``singular_vectors()``.
-    """
-    if is_singular_vector or not is_dense(value):
-        return True
-    if not value.is_floating_point() or value.element_size() == 1:  # counters, indices and quantized codes
-        return True
-    return is_mask(value)
-
-
-def is_mask(tensor: Tensor) -> bool:
-    """Returns whether a tensor consists of zeros and ones, and has both. A mean of masks is not a mask."""
-    if not (is_dense(tensor) and (tensor.is_floating_point() or tensor.dtype == torch.bool)):
-        return False
-    ones = int((tensor == 1).sum())
-    return 0 < ones < tensor.numel() and ones == int((tensor != 0).sum())
-
-
-def singular_vectors(model: nn.Module) -> set[str]:
-    """Returns the names of the buffers of spectral norm. Their signs are arbitrary, so a mean could be 0."""
-    names = set()
-    for path, module in model.named_modules():
-        if isinstance(module, _SpectralNorm):  # the parametrization has the buffers `_u` and `_v`
-            stems = [""]
-        else:  # the older hook adds buffers such as `weight_u` to the layer
-            hooks = module._forward_pre_hooks.values()
-            stems = [hook.name for hook in hooks if isinstance(hook, SpectralNorm)]
-        for stem in stems:
-            names.add(f"{path}.{stem}_u".lstrip("."))
-            names.add(f"{path}.{stem}_v".lstrip("."))
-    return names
+from .averaged_model import is_copied, is_mask
 
 
 class Bases:

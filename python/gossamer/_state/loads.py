@@ -88,8 +88,10 @@ class WeightLoadTracker:
             self.forget_undone_loads()
         if self._loads and not self._has_state:
             self._comm.accept_model()
-        elif (self._verify or self._loads) and self._changed_on_any_process():
-            self.reset()
+        elif self._verify or self._loads:
+            with contextlib.nullcontext() if self.trained else self._comm.peer.setting_up():
+                if self._changed_on_any_process():
+                    self.reset()
         self.clear()
 
     def _changed_on_any_process(self) -> bool:

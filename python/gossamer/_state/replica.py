@@ -22,7 +22,8 @@ from .._comm.tensors import (
 )
 from .._optim.copies import Mode, WeightCopies, swap_modes
 from .._runtime.errors import ConfigError
-from .averaging import Bases, TensorCombiner, is_copied, is_mask, singular_vectors
+from .averaged_model import is_copied, is_mask, singular_vectors
+from .averaging import Bases, TensorCombiner
 from .backup import Backup
 from .pretrained_files import has_adapters
 from .swap import StateDictViews, Swap

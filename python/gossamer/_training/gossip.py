@@ -34,7 +34,7 @@ from .._optim.optimizers import unwrap_optimizers
 from .._runtime import rng
 from .._runtime.errors import ConfigError, Error, QueueFullError, SourceLostError
 from .._runtime.loop import check_count
-from .._runtime.peer import Ending, JobValue, StrPath, job_facts, make_options
+from .._runtime.peer import Ending, JobValue, StrPath, WorkerHandle, job_facts, make_options
 from .._runtime.topology import Links, Neighbours, measure_links, to_native
 from .._runtime.versions import check_version
 from .._state.epochs import EpochBatches
@@ -129,7 +129,7 @@ class Gossip:
         model: A module whose trainable parameters are float32, bfloat16 or float16 and on one device.
         optimizer: One or more optimizers. Others are attached automatically at their first step.
         algorithm: An algorithm listed by ``gossamer algorithms``. The default, ``"auto"``, is one-bit
-            gossip that overlaps with the next step, after initial steps that average gradients as DDP does
+            gossip that adapts itself to the network, after initial steps that average gradients as DDP does
             (``exact_steps``). It also applies to your own ``topology``. With ``"custom"``, your script mixes
             the models, using ``neighbours()`` and ``exchange()``, or ``send()`` and ``receive()``. Pass
             ``name`` to name its rule in the results, and ``synchronization="async"`` if the peers step at
@@ -149,7 +149,8 @@ class Gossip:
             random number generators are restored afterwards.
         evaluate_every: Also evaluates both models at step 0 and after every this many steps of ``steps()`` or
             ``epochs()``. The averaged model is left out where waiting for it would change the run: in
-            asynchronous and stale runs, with backup workers, and once a peer has finished.
+            asynchronous and stale runs, with backup workers, and once a peer has finished. ``simulate()``
+            needs no wait, and so has it in those kinds of runs too.
         gradient_accumulation_steps: Reduces gradients only in every Nth backward pass. This is an
             alternative to ``no_sync()``. A step with fewer passes reduces them in ``clip_grad_norm_()`` or
             ``optimizer.step()``, and nothing else may change them before. With the setting ``balance``, it
@@ -281,6 +282,7 @@ class Gossip:
             self.output_dir: str = self._peer.reporter.output_dir
             if comm.node:  # only the leader has one
                 self.output_dir = comm.node.all_gather(self.output_dir)[0]
+            is_experiment = bool(WorkerHandle.simulated or WorkerHandle.launched)
             self._steps = StepBoundaries(
                 comm,
                 self._optimizers,
@@ -293,6 +295,7 @@ class Gossip:
                 output_dir=self.output_dir,
                 evaluate=test,
                 evaluate_every=evaluate_every,
+                records_start=is_experiment and (evaluate_every is not None or not init_sync),
                 accumulation_steps=gradient_accumulation_steps,
                 broadcast_buffers=buffers_with_gradients,
                 check_overflow=check_overflow,
@@ -353,10 +356,11 @@ class Gossip:
             flat.write()
         with self._comm.updating_model() as worker:
             worker.start(self._state)
-        if init_sync:
-            self._replica.broadcast_initial_state(self._syncs_initial_buffers)
-        else:
-            self._replica.keep_initial_state()
+        with self._peer.setting_up():
+            if init_sync:
+                self._replica.broadcast_initial_state(self._syncs_initial_buffers)
+            else:
+                self._replica.keep_initial_state()
         self._comm.accept_model()
         self._loads.mark(verify=not self._comm.progress.rejoined)
         if self._comm.progress.rejoined:
@@ -963,7 +967,8 @@ class Gossip:
 
         This is the clock of the column ``seconds`` in the results. It stands still during evaluations. A
         simulated step takes its ``compute`` time inside ``optimizer.step()``, ``end_step()`` or
-        ``skip_step()``.
+        ``skip_step()``. A process that joins a run in progress counts from 0, while the results add the time
+        of its join.
         """
         with self._peer.guard():
             return self._peer.reporter.seconds()

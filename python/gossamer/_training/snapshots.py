@@ -19,7 +19,8 @@ from torch import Tensor, nn
 
 from .._comm.communicator import Communicator
 from .._optim.copies import Mode
-from .._runtime.peer import SimulatedHost
+from .._runtime.peer import MAX_LEAD_STEPS, SimulatedHost
+from .._state.averaged_model import FiniteMean
 from .._state.replica import ModelReplica
 
 
@@ -31,21 +32,19 @@ class _Mean:
         self.steps: list[int] = []  # of the models
         self._priority = math.inf  # of the peer that provides the tensors which are not averaged
         self._copied: dict[str, Tensor] = {}
-        self._sums: dict[str, Tensor] = {}
-        self._left_out: dict[str, Tensor] = {}  # for each element, how many values were not finite
+        self._means: dict[str, FiniteMean] = {}  # of the buffers and frozen parameters
+        self._sums: dict[str, Tensor] = {}  # of the weights, where a value that is not finite must show
+        self._shapes: dict[str, torch.Size] = {}  # of both
 
     def add(self, replica: ModelReplica, step: int, priority: int, averages: bool) -> None:
         tensors = {name: tensor.detach() for name, tensor in replica.varying_tensors().items()}
         if not self.steps:
-            for name, tensor in tensors.items():
-                dtype = torch.promote_types(tensor.dtype, torch.float64)
-                self._sums[name] = torch.zeros_like(tensor, dtype=dtype)
-        untrained = replica.untrained_names()
-        for name in list(self._sums):
-            if name not in tensors or tensors[name].shape != self._sums[name].shape:
-                del self._sums[name]  # such as a cache, which stays local
-            elif name in untrained and not tensors[name].isfinite().all():
-                self._add_finite_elements(name, tensors[name])
+            self._begin(tensors, replica.untrained_names())
+        for name, shape in list(self._shapes.items()):
+            if name not in tensors or tensors[name].shape != shape:
+                del self._shapes[name]  # such as a cache, which stays local
+            elif name in self._means:
+                self._means[name].add(tensors[name][None])
             else:
                 self._sums[name] += tensors[name]
         if priority < self._priority:
@@ -56,23 +55,26 @@ class _Mean:
             self._copied = {name: tensors[name].clone() for name in names}
         self.steps.append(step)
 
-    def _add_finite_elements(self, name: str, tensor: Tensor) -> None:
-        finite = tensor.isfinite()
-        self._sums[name] += tensor.where(finite, 0)
-        self._left_out[name] = self._left_out.get(name, 0) + (~finite).int()
+    def _begin(self, tensors: dict[str, Tensor], untrained: set[str]) -> None:
+        for name, tensor in tensors.items():
+            self._shapes[name] = tensor.shape
+            if name in untrained:
+                self._means[name] = FiniteMean(tensor)
+            else:
+                dtype = torch.promote_types(tensor.dtype, torch.float64)
+                self._sums[name] = torch.zeros_like(tensor, dtype=dtype)
 
     def values_for(self, replica: ModelReplica) -> Iterator[tuple[Tensor, Tensor]]:
         for name, tensor in replica.varying_tensors().items():
-            if name in self._sums and tensor.shape == self._sums[name].shape:
+            if tensor.shape == self._shapes.get(name):
                 yield tensor, torch.empty_like(tensor).copy_(self._value(name, tensor.detach()))
 
     def _value(self, name: str, own: Tensor) -> Tensor:
         if name in self._copied:
             return self._copied[name]
-        if name not in self._left_out:
-            return self._sums[name] / len(self.steps)
-        counts = len(self.steps) - self._left_out[name]
-        return torch.where(counts > 0, self._sums[name] / counts, own)
+        if name in self._means:
+            return self._means[name].result(own)
+        return self._sums[name] / len(self.steps)
 
 
 @dataclasses.dataclass
@@ -137,6 +139,8 @@ class Snapshots:
         due = step
         if self.asynchronous:
             progress = statistics.fmean(peer._step for peer in members if peer._step is not None)
+            if progress < step:  # peers that keep the same pace all add the model of one step
+                progress = min(step, progress + MAX_LEAD_STEPS)
             due = int(progress) // self._every * self._every
         mean = None  # keeps a new mean alive until a snapshot refers to it, because `_means` is weak
         # A peer that rejoins may reach a step whose mean the others have already evaluated.

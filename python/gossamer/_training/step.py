@@ -632,6 +632,8 @@ class TrainingStep:
                     "the step; after a hand-written update, call gossip.end_step(lr)"
                 )
             self._skip()
+        # A custom algorithm may also change the model in a step in which it sends and receives nothing.
+        self._script_mixed |= self._comm.run.algorithm == "custom"
         self._record_mixed_model()
 
     def _has_usable_gradients(self) -> bool:
@@ -740,11 +742,19 @@ class TrainingStep:
     def _record_mixed_model(self) -> None:
         """The metrics of a built-in rule describe the mixed model, so those of the script's rule must too."""
         if self._script_mixed and self._reporter.record_due:
-            self._guard.check()
+            self.record_model(self._last_lr)
+        elif self._script_mixed and self._reporter.is_observed:
             with self._comm.guard():
                 self._comm.push_model()
-                self._reporter.record(self._last_lr)
+                self._reporter.show_model()
         self._script_mixed = False
+
+    def record_model(self, lr: float) -> None:
+        """Makes the metrics record of the last step from the model as it is now."""
+        self._guard.check()
+        with self._comm.guard():
+            self._comm.push_model()
+            self._reporter.record(lr)
 
     def _require_trainable(self) -> None:
         self._guard.require_trainable("optimizer.step()")

@@ -47,6 +47,7 @@ class StepBoundaries:
     Args:
         evaluate: The script's evaluation function, if any.
         evaluate_every: The number of steps between its calls, or None for only the final ones.
+        records_start: Whether step 0 of an explicit loop gets a record, which has the consensus distance.
         accumulation_steps: See ``TrainingStep``, which also takes the remaining arguments.
 
     Attributes:
@@ -74,6 +75,7 @@ class StepBoundaries:
         output_dir: str,
         evaluate: EvaluationFunction | None,
         evaluate_every: int | None,
+        records_start: bool,
         accumulation_steps: int,
         broadcast_buffers: bool,
         check_overflow: bool | None,
@@ -89,6 +91,7 @@ class StepBoundaries:
         self._buffers = buffers
         self._checks = checks
         self._evaluates = evaluate_every is not None
+        self._records_start = records_start
         self.resumes = False
         self.guard = ModelGuard(comm, replica, state, loads)
         self.evaluations = Evaluations(
@@ -293,6 +296,9 @@ class StepBoundaries:
             self._state.catch_up()
         self.step.begin_iteration()
         if proceed and not self._peer.progress.in_dry_run:
+            if self._records_start and self.loop.step == 0:
+                self.step.record_model(math.nan)
+            self._records_start = False
             self.evaluations.between_steps()
         return proceed
 

@@ -1,15 +1,14 @@
 #include "runtime/coordination/statistics/async_all_reduce.h"
 
 #include <algorithm>
-#include <bit>
 
+#include "runtime/coordination/statistics/routes.h"
 #include "runtime/coordination/statistics/statistics.pb.h"
 
 namespace gossamer {
 namespace {
 
 constexpr std::uint32_t kMaxReductionStages = 64;  // one per binary digit of the number of peers
-constexpr std::size_t kStepsPerStage = 2;
 // A peer is at most one lag ahead of any other, which needs a sum for one more.
 constexpr std::size_t kReductionsPerStage = 4 * kStepsPerStage;
 
@@ -22,20 +21,16 @@ std::vector<PeerId> sampling_members(const ExchangeSession& session) {
   return members;
 }
 
-bool samples_are_aligned(const ExchangeSession& session) {
-  return session.schedule().mode == Synchronization::sync && session.schedule().backup_workers == 0;
-}
+bool samples_are_aligned(const ExchangeSession& session) { return has_aligned_samples(session.schedule()); }
 
 AsyncAllReduce::Part AsyncAllReduce::add(const Part& first, const Part& second) const {
   return {first.training + second.training, add_(first.message, second.message),
           std::min(first.slowest, second.slowest)};
 }
 
-// The lag starts short, because there is nothing else to estimate from. A new member of an elastic run needs
-// the others to reach a step boundary before it can answer.
+// A new member of an elastic run needs the others to reach a step boundary before it can answer.
 std::uint64_t AsyncAllReduce::lag(std::uint64_t step) const {
-  const std::uint64_t early = session_.schedule().exchanges_in(step) / 3;
-  const std::uint64_t steps = std::min<std::uint64_t>(early, kStepsPerStage * stages_.size());
+  const std::uint64_t steps = reduction_lag(session_.schedule(), stages_.size(), step);
   if (elastic_) return std::max<std::uint64_t>(steps, kStepsPerStage);
   return steps;
 }
@@ -65,12 +60,10 @@ void AsyncAllReduce::follow_epoch() {
   const auto self = static_cast<std::size_t>(std::ranges::find(members, group.rank()) - members.begin());
   members_ = members.size();
   stages_.clear();
-  for (auto digit = std::bit_width(members_ - 1); digit-- > 0;) {
-    const std::size_t covered = (members_ - 1) >> digit;
-    const std::size_t distance = (covered + 1) / 2;
+  for (const auto [distance, includes_own] : reduction_stages(members_)) {
     stages_.push_back({.to = members[(self + distance) % members_],
                        .from = members[(self + members_ - distance) % members_],
-                       .includes_own = covered % 2 == 1});
+                       .includes_own = includes_own});
   }
 }
 

@@ -6,13 +6,13 @@
 
 #include "gossip/update/batch_statistics.h"
 #include "runtime/coordination/statistics/async_all_reduce.h"
+#include "runtime/coordination/statistics/routes.h"
 #include "runtime/coordination/statistics/statistics.pb.h"
 
 namespace gossamer {
 namespace {
 
-constexpr std::size_t kNormSampleSize = 16;  // peers, including the one that asks
-constexpr int kTimeoutDivisor = 4;           // per expiry
+constexpr int kTimeoutDivisor = 4;  // per expiry
 
 }  // namespace
 
@@ -20,10 +20,8 @@ std::vector<PeerId> NormExchange::partners() const {
   const std::vector<PeerId> members = sampling_members(session_);
   const auto self =
       static_cast<std::size_t>(std::ranges::find(members, session_.group().rank()) - members.begin());
-  const std::size_t count = std::min(members.size(), kNormSampleSize);
   std::vector<PeerId> result;
-  for (std::size_t i = 1; i < count; ++i)
-    result.push_back(members[(self + i * members.size() / count) % members.size()]);
+  for (const std::size_t partner : norm_partners(self, members.size())) result.push_back(members[partner]);
   return result;
 }
 

@@ -16,7 +16,7 @@ BucketMixers::BucketMixers(const ExchangeOptions& options, const SessionEnv& env
       rank_(rank),
       topology_(topology),
       compressor_(compressor),
-      buffers_(options, topology, layout),
+      buffers_(std::make_unique<BufferPlan>(options, topology, layout)),
       buckets_(split_into_buckets(options, layout)) {}
 
 MixerSetup BucketMixers::setup_for(const Layout& layout, std::size_t index) const {
@@ -36,8 +36,8 @@ Result<> BucketMixers::reset() {
   chunks_.clear();
   outer_optimizers_.clear();
   scratch_ = std::make_shared<ScratchPool>();
-  if (buffers_.preallocates(env_.stream->kind()))
-    for (const std::size_t size : buffers_.temporaries())
+  if (buffers_->preallocates(env_.stream->kind()))
+    for (const std::size_t size : buffers_->temporaries())
       scratch_->put(Buffer<float>(env_.stream.get(), size));
   for (const Bucket& bucket : buckets_) {
     // All chunks use the step size and seed of their bucket, so that chunking does not affect the results.
@@ -54,7 +54,7 @@ Result<> BucketMixers::reset() {
       return mixer;
     };
     GOSSAMER_TRY_ASSIGN(
-        auto mixer, make_chunked_mixer(buffers_.chunks(mixers_.size()), make, fragment_schedule(options_)));
+        auto mixer, make_chunked_mixer(buffers_->chunks(mixers_.size()), make, fragment_schedule(options_)));
     mixers_.push_back(std::move(mixer));
   }
   if (!auto_tuned()) {
@@ -69,7 +69,13 @@ Result<> BucketMixers::reset() {
 
 Result<> BucketMixers::split_again() {
   // Only a single bucket can have gossip fragments.
-  if (buckets_.size() == 1) buffers_.split_model(buckets_.front().layout);
+  if (buckets_.size() == 1) buffers_->split_model(buckets_.front().layout);
+  return reset();
+}
+
+Result<> BucketMixers::plan_again() {
+  GOSSAMER_CHECK(buckets_.size() == 1, "only a run without layerwise overlap can change its hops");
+  buffers_ = std::make_unique<BufferPlan>(options_, topology_, buckets_.front().layout);
   return reset();
 }
 

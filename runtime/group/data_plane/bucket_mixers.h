@@ -34,13 +34,15 @@ class BucketMixers {
   Result<> reset();
   // Likewise with new chunks, after the number of gossip fragments in the options has changed.
   Result<> split_again();
+  // Likewise with a new BufferPlan, after the hops or the overlap have changed.
+  Result<> plan_again();
   // Starts a group at each of the bucket indices in `firsts`.
   void regroup(std::vector<std::size_t> firsts);
   // Frees the mixers that regroup() replaced. Call it once the engine uses the new groups().
   void release_replaced() { replaced_.clear(); }
 
   std::span<const Bucket> buckets() const { return buckets_; }
-  const BufferPlan& buffers() const { return buffers_; }
+  const BufferPlan& buffers() const { return *buffers_; }
   Mixer& mixer(std::size_t bucket) const { return *mixers_[bucket]; }
   std::span<const EngineBucket> groups() const { return groups_; }
   // The mixer of each chunk, with its offset in the model.
@@ -69,7 +71,7 @@ class BucketMixers {
   PeerId rank_;
   const Topology& topology_;
   const Compressor& compressor_;
-  BufferPlan buffers_;
+  std::unique_ptr<BufferPlan> buffers_;
   std::vector<Bucket> buckets_;
   std::shared_ptr<ScratchPool> scratch_;
   std::vector<std::unique_ptr<Mixer>> mixers_;    // by bucket

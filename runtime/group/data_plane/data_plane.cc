@@ -10,6 +10,7 @@
 #include "kernels/convert.h"
 #include "kernels/device/stream.h"
 #include "runtime/config/composition.h"
+#include "runtime/config/defaults.h"
 #include "runtime/group/data_plane/handshake.h"
 #include "topologies/broken_links.h"
 #include "topologies/family.h"
@@ -29,6 +30,31 @@ bool is_memory_bound(const ExchangeOptions& exchange, const Roster& roster) {
   return find_algorithm(exchange.algorithm)->memory_bound && exchange.compression.codec == CodecId::none &&
          exchange.synchronization.average_every == 0 && exchange.transport.zero_copy &&
          !self.address.empty() && std::ranges::all_of(roster.peers, is_local);
+}
+
+// Views, set_topology() and send_receive() add senders to static rounds, whose mailboxes must not accumulate.
+void limit_mailboxes(const ExchangeOptions& exchange, const BufferPlan& plan, const Layout& layout,
+                     PeerId self, BufferLimits& limits) {
+  constexpr std::size_t kMailboxesPerSender = 4;  // as for a time-varying graph
+  if (!plan.has_static_rounds()) return;
+  const std::size_t senders = std::max<std::size_t>(plan.mailboxes(limits, self), 1);
+  const std::size_t model_bytes = layout.size() * sizeof(float);
+  const std::size_t pool = window_scale(exchange, model_bytes) * buffer_budget(exchange, model_bytes);
+  limits.mailboxes = std::max(kMailboxesPerSender * senders, pool / (limits.window * limits.payload_size));
+}
+
+// The channels stay when the plan chooses other hops, so they must also suit those.
+Result<> widen_for_blocking_hops(const ExchangeOptions& exchange, const Layout& layout, PeerId self,
+                                 BufferLimits& limits) {
+  const ExchangeOptions blocking = with_chosen_hops(exchange, /*blocks=*/true);
+  GOSSAMER_TRY_ASSIGN(const auto graph, make_topology(blocking.topology));
+  const BufferPlan plan(blocking, *graph, layout);
+  GOSSAMER_TRY_ASSIGN(BufferLimits needed, plan.expected_limits());
+  limit_mailboxes(blocking, plan, layout, self, needed);
+  GOSSAMER_TRY_ASSIGN(const std::size_t payload_size, plan.largest_payload());
+  limits.payload_size = std::max(limits.payload_size, payload_size);
+  limits.mailboxes = std::max(limits.mailboxes, needed.mailboxes);
+  return {};
 }
 
 }  // namespace
@@ -88,8 +114,10 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
   const ExchangeOptions& exchange = options_.exchange;
   const std::size_t peers = roster.peers.size();
   const bool elastic = exchange.membership.mode == MembershipMode::elastic;
-  const bool background =
-      is_free_running(exchange) || exchange.overlap != Overlap::none || is_custom(exchange);
+  // Blocking hops need the thread too, because they must be sent in order; see EngineSetup::orders_hops.
+  const bool background = is_free_running(exchange) || exchange.overlap != Overlap::none ||
+                          is_custom(exchange) ||
+                          (waits_for_tuned_hops(exchange) && traffic(exchange, *topology_).hops > 1);
 
   self_ = roster.peers[roster.self];
   separated_ = separated_pairs(roster);
@@ -109,49 +137,33 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
       limits.active_chunks <= limits.window)
     limits.active_chunks = 2;
   // A plan may later cut the model into more chunks than a window holds.
-  if (exchange.open.fragments)
+  const bool may_block = exchange.open.overlap || exchange.open.hops;
+  if (exchange.open.fragments || may_block || waits_for_tuned_hops(exchange))
     limits.active_chunks = std::min<std::size_t>(limits.active_chunks, limits.window);
-  // Views, set_topology() and send_receive() add senders to static rounds, whose mailboxes must not
-  // accumulate.
-  if (mixers_->buffers().has_static_rounds()) {
-    constexpr std::size_t kMailboxesPerSender = 4;  // as for a time-varying graph
-    const std::size_t senders = std::max<std::size_t>(mixers_->buffers().mailboxes(limits, roster.self), 1);
-    const std::size_t model_bytes = layout.size() * sizeof(float);
-    const std::size_t pool = window_scale(exchange, model_bytes) * buffer_budget(exchange, model_bytes);
-    limits.mailboxes = std::max(kMailboxesPerSender * senders, pool / (limits.window * limits.payload_size));
-  }
+  limit_mailboxes(exchange, mixers_->buffers(), layout, roster.self, limits);
+  if (may_block) GOSSAMER_TRY(widen_for_blocking_hops(exchange, layout, roster.self, limits));
+  limits_ = limits;
   create_channels(layout, roster, limits);
   update_guard_ = std::make_unique<UpdateGuard>(layout, stream(), exchange.max_weight_growth);
-  // With RDMA, a pool that starts empty would register memory in any step in which a send completes late.
-  const TransportBackend* const backend = find_transport_backend(env_.fabric->name());
-  const bool registers_buffers = backend != nullptr && backend->uses_rdma && roster.peers.size() > 1;
-  if (const BufferPlan& plan = mixers_->buffers(); registers_buffers || plan.preallocates(stream().kind())) {
-    const auto reserved = transport_->reserve(plan.mailboxes(limits, roster.self), limits.send_buffers);
-    if (!reserved && stream().kind() != MemoryKind::host) throw DeviceOutOfMemory(reserved.error().message);
-    GOSSAMER_TRY(reserved);
-  }
-  engine_ = std::make_unique<Engine>(
-      EngineSetup{.self = roster.self,
-                  .peers = peers,
-                  .vector_size = layout.size(),
-                  .max_open_rounds = max_open_rounds(exchange),
-                  .max_skips = exchange.synchronization.max_skips,
-                  .backup_workers = exchange.synchronization.backup_workers,
-                  .max_lag = max_lag(exchange),
-                  .trainer_waits = mixers_->buffers().in_place(),
-                  .blocking_hops = exchange.mixing.blocking_hops,
-                  .max_active_chunks = limits.active_chunks,
-                  .lends_snapshots = mixers_->buffers().has_large_chunks(),
-                  .fragments = fragment_schedule(exchange),
-                  .fragment_momentum = supports_fragment_momentum(exchange),
-                  .prioritize_first_buckets = exchange.priority_scheduling,
-                  .orders_hops = background,
-                  .follows_schedule = follows_schedule(exchange),
-                  .round_timeout = std::chrono::hours(100'000),  // only a peer failure ends a wait
-                  .elastic = elastic,
-                  .has_messages = is_custom(exchange),
-                  .before_step = [this] { return complete_update_check(); }},
-      *env_.clock, *topology_, mixers_->groups(), *transport_, stream());
+  GOSSAMER_TRY(reserve_channels());
+  engine_setup_.self = roster.self;
+  engine_setup_.peers = peers;
+  engine_setup_.vector_size = layout.size();
+  engine_setup_.max_open_rounds = max_open_rounds(exchange);
+  engine_setup_.max_skips = exchange.synchronization.max_skips;
+  engine_setup_.backup_workers = exchange.synchronization.backup_workers;
+  engine_setup_.max_lag = max_lag(exchange);
+  engine_setup_.max_active_chunks = limits.active_chunks;
+  engine_setup_.fragment_momentum = supports_fragment_momentum(exchange);
+  engine_setup_.prioritize_first_buckets = exchange.priority_scheduling;
+  engine_setup_.orders_hops = background;
+  engine_setup_.follows_schedule = follows_schedule(exchange);
+  engine_setup_.round_timeout = std::chrono::hours(100'000);  // only a peer failure ends a wait
+  engine_setup_.elastic = elastic;
+  engine_setup_.has_messages = is_custom(exchange);
+  engine_setup_.before_step = [this] { return complete_update_check(); };
+  engine_ = std::make_unique<Engine>(planned_engine_setup(), *env_.clock, *topology_, mixers_->groups(),
+                                     *transport_, stream());
 
   GOSSAMER_TRY(add_initial_peers(roster));
 
@@ -171,6 +183,26 @@ Result<> DataPlane::open(const Layout& layout, const Roster& roster) {
                         .await_stream = awaits_stream ? dynamic_cast<DeviceStream*>(&stream()) : nullptr});
   if (exchanges_gradients() && roster.peers.size() > 1) update_guard_->share_gradients();
   return {};
+}
+
+EngineSetup DataPlane::planned_engine_setup() const {
+  EngineSetup setup = engine_setup_;
+  setup.trainer_waits = mixers_->buffers().in_place();
+  setup.blocking_hops = options_.exchange.mixing.blocking_hops;
+  setup.lends_snapshots = mixers_->buffers().has_large_chunks();
+  setup.fragments = fragment_schedule(options_.exchange);
+  return setup;
+}
+
+// With RDMA, a pool that starts empty would register memory in any step in which a send completes late.
+Result<> DataPlane::reserve_channels() {
+  const TransportBackend* const backend = find_transport_backend(env_.fabric->name());
+  const bool registers_buffers = backend != nullptr && backend->uses_rdma && topology_->peer_count() > 1;
+  const BufferPlan& plan = mixers_->buffers();
+  if (!registers_buffers && !plan.preallocates(stream().kind())) return {};
+  const auto reserved = transport_->reserve(plan.mailboxes(limits_, self_.rank), limits_.send_buffers);
+  if (!reserved && stream().kind() != MemoryKind::host) throw DeviceOutOfMemory(reserved.error().message);
+  return reserved;
 }
 
 void DataPlane::create_channels(const Layout& layout, const Roster& roster, const BufferLimits& limits) {
@@ -250,13 +282,22 @@ Result<> DataPlane::check_vector(Vector vector, std::size_t size) const {
 }
 
 // The channels and the limit on chunks in flight stay as they are. They do not affect the results.
-Result<> DataPlane::rebuild_mixers() {
+Result<> DataPlane::rebuild_mixers(bool has_other_hops) {
   GOSSAMER_TRY(stream().finish());  // kernels may still use the old mixers' memory
-  return catch_out_of_memory([this]() -> Result<> {
-    GOSSAMER_TRY(mixers_->split_again());
-    engine_->replace_mixers(fragment_schedule(options_.exchange), mixers_->groups());
-    return {};
-  });
+  GOSSAMER_TRY(has_other_hops ? mixers_->plan_again() : mixers_->split_again());
+  engine_->replace_mixers(planned_engine_setup(), mixers_->groups());
+  return has_other_hops ? reserve_channels() : Result<>();
+}
+
+void DataPlane::hold_memory(std::size_t bytes) {
+  held_memory_ = {};
+  if (bytes > 0 && stream().kind() != MemoryKind::host) held_memory_ = Buffer<std::byte>(&stream(), bytes);
+}
+
+std::vector<std::span<float>> DataPlane::idle_memory() const {
+  std::vector<std::span<float>> blocks = engine_->idle_memory();
+  if (!update_copy_.empty()) blocks.push_back(update_copy_);
+  return blocks;
 }
 
 void DataPlane::start_mixers() {

@@ -106,10 +106,19 @@ class DataPlane {
 
   // Passes model(), which must be identical on all peers, to the mixers. Requires the lock.
   void start_mixers();
-  // Replaces the chunks and mixers after the graph or the number of gossip fragments has changed. The
-  // new mixers are not started. Errors: unsupported if memory runs out, after which the engine is unusable.
-  // REQUIRES: the lock is held, and the conditions of Engine::replace_mixers().
-  Result<> rebuild_mixers();
+  // Replaces the chunks and mixers after the graph or the number of gossip fragments has changed, and maybe
+  // the hops and the overlap. The new mixers are not started. Throws std::bad_alloc, after which the engine
+  // is unusable. REQUIRES: the lock is held, and the conditions of Engine::replace_mixers().
+  Result<> rebuild_mixers(bool has_other_hops);
+  // Keeps so many bytes of a device free for mixers that the plan may still choose, instead of any earlier
+  // ones. Throws std::bad_alloc. Requires the lock.
+  void hold_memory(std::size_t bytes);
+  bool holds_memory() const { return held_memory_.size() > 0; }
+
+  // Engine::idle_memory(), and the copy of the model from before its update, which is needed only within a
+  // step that gossips. These require the lock.
+  std::vector<std::span<float>> idle_memory() const;
+  void set_update_copy(std::span<float> copy) { update_copy_ = copy; }
 
   // The next five methods use the UpdateGuard and acquire the lock. Errors: diverged. This one checks
   // `range`, which starts at element `offset` of the model. Unless `wait` is set, device memory is checked
@@ -148,6 +157,8 @@ class DataPlane {
 
  private:
   Result<> avoid_separated_peers(const Roster& roster);
+  EngineSetup planned_engine_setup() const;
+  Result<> reserve_channels();
   void create_channels(const Layout& layout, const Roster& roster, const BufferLimits& limits);
   Result<> add_initial_peers(const Roster& roster);
   Result<> complete_update_check();
@@ -162,6 +173,10 @@ class DataPlane {
   std::vector<PeerId> excluded_;
   VectorView model_;
   double largest_correction_ = 0;
+  BufferLimits limits_;
+  EngineSetup engine_setup_;  // without the fields that the plan may change
+  Buffer<std::byte> held_memory_;
+  std::span<float> update_copy_;
   std::unique_ptr<UpdateGuard> update_guard_;
   std::unique_ptr<DynamicTopology> topology_;
   std::unique_ptr<Compressor> compressor_;

@@ -5,6 +5,7 @@
 #include <algorithm>
 
 #include "base/text.h"
+#include "runtime/config/defaults.h"
 #include "runtime/config/presets.h"
 #include "runtime/group/data_plane/handshake.h"
 
@@ -22,12 +23,14 @@ std::string describe_estimate(const MemoryEstimate& memory) {
 }
 
 // Changes that may save memory, starting with those that affect training least.
-std::vector<std::pair<std::string_view, ExchangeOptions>> memory_alternatives(
-    const ExchangeOptions& options) {
-  std::vector<std::pair<std::string_view, ExchangeOptions>> all;
+std::vector<std::pair<std::string, ExchangeOptions>> memory_alternatives(const ExchangeOptions& options) {
+  std::vector<std::pair<std::string, ExchangeOptions>> all;
+  if (options.open.overlap) all.emplace_back("overlap: delayed", options);
+  if (options.open.hops && !options.open.overlap) all.emplace_back("mixing.hops: 4", options);
   all.emplace_back("buffer_mib: 16", options).second.buffer_mib = 16;
   all.back().second.network.bandwidth_delay = 0;
   all.emplace_back("overlap: none", options).second.overlap = Overlap::none;
+  all.back().second.mixing.lookahead = false;  // which would stand for the copy that damping needs
   all.emplace_back("mixing.replica_dtype: bf16", options).second.mixing.options["replica_dtype"] = "bf16";
   if (options.algorithm == kDefaultAlgorithm) {
     ExchangeOptions& whole_models =
@@ -36,16 +39,45 @@ std::vector<std::pair<std::string_view, ExchangeOptions>> memory_alternatives(
     whole_models.algorithm = kFallbackAlgorithm;
     whole_models.compression = {.codec = CodecId::dither8};
   }
+  if (options.tuned) {
+    ExchangeOptions& published =
+        all.emplace_back(
+               fmt::format("algorithm: {} without the tuned preset, which needs no copy of the model",
+                           options.algorithm),
+               options)
+            .second;
+    published.tuned = false;
+    published.overlap = Overlap::none;
+  }
   all.emplace_back("synchronous d-psgd without overlap", ExchangeOptions{});
   return all;
 }
 
 }  // namespace
 
+MemoryCheck::MemoryCheck(const SessionOptions& options, const SessionEnv& env, const Topology& topology,
+                         const Layout& layout, const Roster& roster)
+    : options_(options),
+      env_(env),
+      topology_(topology),
+      layout_(layout),
+      roster_(roster),
+      blocking_(with_chosen_hops(options.exchange, /*blocks=*/true)),
+      plan_(std::make_unique<BufferPlan>(options.exchange, topology, layout)) {
+  if (!options.exchange.open.overlap && !options.exchange.open.hops) return;
+  blocking_graph_ = make_topology(blocking_.topology).value();
+  auto blocking = std::make_unique<BufferPlan>(blocking_, *blocking_graph_, layout);
+  const auto own = plan_->estimate(roster.self);
+  const auto other = blocking->estimate(roster.self);
+  if (!own || !other || other->total() <= own->total()) return;
+  further_bytes_ = other->total() - own->total();
+  plan_ = std::move(blocking);
+}
+
 Result<> MemoryCheck::allocate(const std::function<Result<>()>& reserve) const {
   const bool logs = roster_.self == 0 && options_.log;
   if (logs || !env_.memory_limits.empty()) {
-    GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_.estimate());
+    GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_->estimate());
     if (memory.total() >= kNegligibleBytes) {
       for (const MemoryLimit& limit : env_.memory_limits) GOSSAMER_TRY(check(limit));
       if (logs) options_.log->info("{}", describe_estimate(memory));
@@ -66,7 +98,7 @@ Result<> MemoryCheck::check(const MemoryLimit& limit) const {
     if (peer.rank != roster_.self && (roster_.started || !peer.alive)) continue;
     GOSSAMER_TRY_ASSIGN(const SessionHandshake handshake, parse_session_handshake(peer));
     if (std::ranges::count(handshake.memory_limits, limit.id) == 0) continue;
-    GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_.estimate(peer.rank));
+    GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_->estimate(peer.rank));
     processes += options_.local_world_size;
     const std::size_t host_bytes = options_.device ? memory.host_state : memory.total();
     needed += options_.local_world_size * host_bytes;
@@ -78,7 +110,7 @@ Result<> MemoryCheck::check(const MemoryLimit& limit) const {
 }
 
 Result<> MemoryCheck::out_of_memory(const std::string& cause) const {
-  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_.estimate(roster_.self));
+  GOSSAMER_TRY_ASSIGN(const MemoryEstimate memory, plan_->estimate(roster_.self));
   std::string remedies;
   std::size_t smallest = memory.total();
   for (const auto& [setting, options] : memory_alternatives(options_.exchange)) {

@@ -14,13 +14,11 @@ class MemoryCheck {
  public:
   // The references must outlive this object.
   MemoryCheck(const SessionOptions& options, const SessionEnv& env, const Topology& topology,
-              const Layout& layout, const Roster& roster)
-      : options_(options),
-        env_(env),
-        topology_(topology),
-        layout_(layout),
-        roster_(roster),
-        plan_(options.exchange, topology, layout) {}
+              const Layout& layout, const Roster& roster);
+
+  // The bytes that blocking hops would need beyond those of the options, if the plan may still choose them.
+  // The other methods then describe those hops.
+  std::size_t further_bytes() const { return further_bytes_; }
 
   // Logs the estimate on rank 0 and calls `reserve`. Linux overcommits host memory, so the estimate is first
   // compared with the host's limits. Device memory is checked by allocating it.
@@ -38,7 +36,10 @@ class MemoryCheck {
   const Topology& topology_;
   const Layout& layout_;
   const Roster& roster_;
-  const BufferPlan plan_;
+  ExchangeOptions blocking_;  // of `plan_`, if there are further bytes
+  std::unique_ptr<Topology> blocking_graph_;
+  std::unique_ptr<BufferPlan> plan_;
+  std::size_t further_bytes_ = 0;
 };
 
 }  // namespace gossamer

@@ -47,6 +47,7 @@ struct SessionEnv {
   bool verify_replicas = false;  // see MixerSetup
   // A simulation has no hosts, so it says whether any link is worth measuring; see Planner::propose().
   bool may_have_slow_links = false;
+  bool simulates_hosts = false;  // and whether its network is more than one host; implied by the former
   // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;

@@ -23,9 +23,9 @@ std::string describe_stable_lr(const Stabilizer& stabilizer) {
 
 }  // namespace
 
-void Stability::reserve(std::size_t size) {
-  if (data_.exchanges_gradients()) return;
-  sample_ = Buffer<float>(&data_.stream(), weight_sample_size(size), Placement::pinned_host);
+void Stability::reserve(Stream& stream, std::size_t size) {
+  if (peer_.exchanges_gradients()) return;
+  sample_ = Buffer<float>(&stream, weight_sample_size(size), Placement::pinned_host);
 }
 
 // A fragment waits for its turn much longer than for its round, so blocking would not help it.
@@ -40,37 +40,34 @@ Stabilizer::Remedy Stability::remedy() const {
 }
 
 DivergenceMonitor::ModelSize Stability::measure_model() const {
-  DivergenceMonitor::ModelSize size{.norm = model_norm_, .magnitudes = data_.checked_magnitudes()};
-  const auto guard = data_.lock();
-  if (options_.max_weight_growth > 0) size.scales = data_.update_guard().scales();
+  DivergenceMonitor::ModelSize size{.norm = model_norm_, .magnitudes = peer_.checked_magnitudes()};
+  if (options_.max_weight_growth > 0) size.scales = peer_.scales();
   return size;
 }
 
 Result<> Stability::begin_round(double lr) {
-  if (data_.is_excluded()) return {};
+  if (peer_.is_excluded()) return {};
   judge_round();
   if (monitor_.has_diverged()) return messages_.error(monitor_);
-  const LockedEngine engine = data_.lock();
-  if (stabilizer_.stage() > 0) engine->announce_stage(stabilizer_.stage());
+  if (stabilizer_.stage() > 0) peer_.announce_stage(stabilizer_.stage());
   if (position_.step >= next_sample_step_ && !rounds_before_sample_) {
-    sample_weights(data_.stream(), data_.model(), sample_.span());
-    rounds_before_sample_ = engine->rounds_closed();
+    rounds_before_sample_ = peer_.sample_model(sample_.span());
     next_sample_step_ = next_weight_sample_step(position_.step);
   }
-  const std::uint32_t fragments = fragment_schedule(options_).count_in(engine->next_round());
+  const std::uint32_t fragments = fragment_schedule(options_).count_in(peer_.rounds().next);
   pending_ = PendingRound{.round = {.step = position_.job_step(), .fragments = fragments}, .lr = lr};
   return {};
 }
 
 void Stability::read_round() {
   if (!pending_ || pending_->is_read) return;
-  const LockedEngine engine = data_.lock();
-  pending_->round.distance = engine->stats().correction_norm;
-  pending_->heard_stage = engine->heard_stage();
+  const MonitoredPeer::Rounds rounds = peer_.rounds();
+  pending_->round.distance = rounds.correction_norm;
+  pending_->heard_stage = rounds.heard_stage;
   pending_->is_read = true;
-  if (!rounds_before_sample_ || engine->rounds_closed() == *rounds_before_sample_) return;
+  if (!rounds_before_sample_ || rounds.closed == *rounds_before_sample_) return;
   rounds_before_sample_.reset();
-  model_norm_ = estimate_model_norm(sample_.span(), data_.model().size());
+  model_norm_ = estimate_model_norm(sample_.span(), peer_.model_size());
 }
 
 void Stability::judge_round() {
@@ -82,9 +79,9 @@ void Stability::judge_round() {
   if (reacts) {
     const std::uint8_t stage_before = stabilizer_.stage();
     stabilizer_.react(monitor_, last.lr, last.heard_stage);
-    if (log_ && stabilizer_.stage() != stage_before) report_remedy();
-  } else if (log_ && monitor_.is_growing() && !std::exchange(reported_alarm_, true)) {
-    log_->warn("{}", messages_.growth_warning());
+    if (stabilizer_.stage() != stage_before) report_remedy();
+  } else if (monitor_.is_growing() && !std::exchange(reported_alarm_, true)) {
+    warn_(messages_.growth_warning());
   }
 }
 
@@ -93,30 +90,30 @@ void Stability::report_remedy() const {
     case Stabilizer::Remedy::none: break;
     case Stabilizer::Remedy::waiting:
       if (applies_late(options_))
-        log_->warn(
+        warn_(fmt::format(
             "the distances between the peers' models keep growing, so each step now waits for its "
             "exchange\n"
             "normalized inputs or {} would let it overlap with the computation",
-            describe_stable_lr(stabilizer_));
+            describe_stable_lr(stabilizer_)));
       else
-        log_->warn("the distances between the peers' models keep growing, so training may diverge; {}",
-                   messages_.recommend_lower_lr_or(set_key("algorithm", "auto")));
+        warn_(fmt::format("the distances between the peers' models keep growing, so training may diverge; {}",
+                          messages_.recommend_lower_lr_or(set_key("algorithm", "all-reduce"))));
       break;
     case Stabilizer::Remedy::midpoints:
-      log_->warn(
+      warn_(
           "the peers' models stay far apart although each step waits for its exchange\n"
           "the result may be much worse than DDP's; lower the learning rate");
       break;
     case Stabilizer::Remedy::waiting_again:
-      log_->warn(
+      warn_(fmt::format(
           "the peers' models are still far apart, and the run fails if their distances keep growing; {}",
-          messages_.recommend_lower_lr_or(set_key("algorithm", "all-reduce")));
+          messages_.recommend_lower_lr_or(set_key("algorithm", "all-reduce"))));
       break;
   }
 }
 
 std::optional<std::string> Stability::take_drift_warning(double consensus_distance, std::size_t parameters) {
-  const double slice_share = static_cast<double>(data_.model().size()) / static_cast<double>(parameters);
+  const double slice_share = static_cast<double>(peer_.model_size()) / static_cast<double>(parameters);
   monitor_.observe_consensus(consensus_distance * std::sqrt(slice_share));
   if (!monitor_.is_drifting() || std::exchange(reported_drift_, true)) return std::nullopt;
   return messages_.drift_warning(position_.job_step());
@@ -176,7 +173,7 @@ Result<> Stability::load(const StateReader& from) {
 
 void Stability::save_history(const StateWriter& to) const {
   stored::StabilityHistory history;
-  history.set_model_size(data_.model().size());
+  history.set_model_size(peer_.model_size());
   to.message("stability_history", history);
   monitor_.save(to);
   stabilizer_.save(to);
@@ -184,21 +181,22 @@ void Stability::save_history(const StateWriter& to) const {
 
 Result<> Stability::load_history(const StateReader& from, bool same_algorithm) {
   GOSSAMER_TRY_ASSIGN(const auto history, from.message<stored::StabilityHistory>("stability_history"));
-  const bool same_slice = history.model_size() == data_.model().size();
+  const bool same_slice = history.model_size() == peer_.model_size();
   GOSSAMER_TRY(monitor_.load(from));
   GOSSAMER_TRY(stabilizer_.load(from));
   if (!same_algorithm) stabilizer_ = {};
-  if (log_ && is_damaged())
-    log_->warn("this checkpoint was saved while the run was diverging; prefer one from step {} or earlier",
-               *monitor_.healthy_step());
+  if (is_damaged())
+    warn_(fmt::format(
+        "this checkpoint was saved while the run was diverging; prefer one from step {} or earlier",
+        *monitor_.healthy_step()));
   // Another algorithm has other distances, but it does not repair a damaged model.
-  const bool sizes_apply = same_slice && !data_.exchanges_gradients() && (same_algorithm || is_damaged());
+  const bool sizes_apply = same_slice && !peer_.exchanges_gradients() && (same_algorithm || is_damaged());
   if (!sizes_apply) monitor_ = {};
-  if (log_ && remedy() != Stabilizer::Remedy::none)
-    log_->warn(
+  if (remedy() != Stabilizer::Remedy::none)
+    warn_(fmt::format(
         "the run was unstable when it saved, so each step waits for its exchange; {} would let it overlap "
         "with the computation",
-        describe_stable_lr(stabilizer_));
+        describe_stable_lr(stabilizer_)));
   return {};
 }
 

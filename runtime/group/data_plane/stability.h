@@ -1,39 +1,69 @@
-// Connects a session to its DivergenceMonitor and Stabilizer (gossip/update/): measures the rounds and the
+// Connects a peer to its DivergenceMonitor and Stabilizer (gossip/update/): measures the rounds and the
 // model for them, and turns their findings into warnings and errors.
 //
 // Every run that mixes models is monitored. Only tuned ones get remedies, so that an algorithm as published
 // stays as published.
 //
-// Not thread-safe. The methods acquire the engine's lock themselves, unless their comment requires it.
+// Not thread-safe. In a session, the calls of the MonitoredPeer acquire the engine's lock.
 #pragma once
 
 #include <cstdint>
+#include <functional>
 #include <optional>
+#include <span>
 #include <string>
+#include <utility>
+#include <vector>
 
 #include "base/state_archive.h"
 #include "gossip/update/stabilizer.h"
 #include "kernels/buffer.h"
 #include "runtime/group/data_plane/divergence.h"
 #include "runtime/group/data_plane/position.h"
-#include "runtime/group/data_plane/session_options.h"
 
 namespace gossamer {
 
-class DataPlane;
+// The model and the rounds of a peer: those of a session, or of the simulator's lockstep.
+class MonitoredPeer {
+ public:
+  struct Rounds {
+    Round next = 0;
+    Round closed = 0;
+    double correction_norm = 0;    // of the last one that has closed
+    std::uint8_t heard_stage = 0;  // the highest in any payload
+  };
+
+  virtual std::size_t model_size() const = 0;
+  virtual bool exchanges_gradients() const = 0;
+  virtual bool is_excluded() const = 0;
+  virtual Rounds rounds() const = 0;
+  // See UpdateGuard. The magnitudes are those of its last check.
+  virtual std::vector<float> checked_magnitudes() const = 0;
+  virtual std::vector<double> scales() const = 0;
+  // Enqueues sample_weights(), and returns Rounds::closed as of that moment.
+  virtual Round sample_model(std::span<float> sample) = 0;
+  // Makes the following payloads carry a Stabilizer::stage().
+  virtual void announce_stage(std::uint8_t stage) = 0;
+
+ protected:
+  ~MonitoredPeer() = default;
+};
 
 class Stability {
  public:
-  // The arguments must outlive this object.
-  Stability(const SessionOptions& session, const SessionPosition& position, DataPlane& data)
-      : options_(session.exchange),
-        position_(position),
-        data_(data),
-        log_(session.log),
-        messages_(session.exchange, session.recommend) {}
+  using Warn = std::function<void(const std::string&)>;
 
-  // Allocates the sample of a model with `size` elements. REQUIRES: the engine's lock is held.
-  void reserve(std::size_t size);
+  // The references must outlive this object.
+  Stability(const ExchangeOptions& options, const Recommend& recommend, const SessionPosition& position,
+            MonitoredPeer& peer, Warn warn)
+      : options_(options),
+        position_(position),
+        peer_(peer),
+        warn_(std::move(warn)),
+        messages_(options, recommend) {}
+
+  // Allocates the sample of a model with `size` elements in `stream`. REQUIRES: the engine's lock is held.
+  void reserve(Stream& stream, std::size_t size);
 
   const DivergenceMonitor& monitor() const { return monitor_; }
   // The remedy for the next round.
@@ -85,8 +115,8 @@ class Stability {
 
   const ExchangeOptions& options_;
   const SessionPosition& position_;
-  DataPlane& data_;
-  Log* const log_;
+  MonitoredPeer& peer_;
+  const Warn warn_;
   const DivergenceMessages messages_;
   DivergenceMonitor monitor_;
   Stabilizer stabilizer_;
@@ -95,7 +125,7 @@ class Stability {
   // The model's norm comes from a sample. A round waits for the device when it closes, so a sample that is
   // taken before the round can be read after it without another wait.
   Buffer<float> sample_;
-  std::optional<Round> rounds_before_sample_;  // Engine::rounds_closed(), until the sample has been read
+  std::optional<Round> rounds_before_sample_;  // Rounds::closed, until the sample has been read
   std::uint64_t next_sample_step_ = 0;
   double model_norm_ = 0;
 

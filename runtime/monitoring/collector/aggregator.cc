@@ -3,12 +3,14 @@
 #include <fmt/format.h>
 #include <algorithm>
 #include <cmath>
+#include <iterator>
 #include <span>
 
 #include "base/file.h"
 #include "gossip/algorithms.h"
 #include "runtime/config/presets.h"
 #include "runtime/monitoring/collector/output_dir.h"
+#include "runtime/monitoring/metrics/sketch_distance.h"
 #include "runtime/monitoring/metrics/summary.h"
 #include "runtime/monitoring/report/html.h"
 #include "runtime/monitoring/report/series.h"
@@ -17,28 +19,20 @@
 namespace gossamer {
 namespace {
 
-// Estimates the consensus distance as sqrt(mean_i |s_i - mean(s)|^2), where s_i is peer i's model sketch.
-double distance_of_sketches(const std::map<PeerId, messages::Record>& records) {
+double distance_of_records(const std::map<PeerId, messages::Record>& records) {
   std::vector<std::span<const double>> sketches;
   for (const auto& [peer, record] : records)
     if (!record.record.excluded) sketches.emplace_back(record.sketch);
-  if (sketches.empty() || sketches.front().empty()) return kUnknown;
-  // The mean of equal values has a rounding error, which would flatten a chart with a logarithmic axis.
-  const auto equals_first = [&](std::span<const double> sketch) {
-    return std::ranges::equal(sketch, sketches.front());
-  };
-  if (std::ranges::all_of(sketches, equals_first)) return 0;
-  const std::size_t size = sketches.front().size();
-  const auto count = static_cast<double>(sketches.size());
-  std::vector<double> mean(size);
-  for (const std::span<const double> sketch : sketches) {
-    if (sketch.size() != size) return kUnknown;
-    for (std::size_t i = 0; i < size; ++i) mean[i] += sketch[i] / count;
-  }
-  double sum = 0;
-  for (const std::span<const double> sketch : sketches)
-    for (std::size_t i = 0; i < size; ++i) sum += (sketch[i] - mean[i]) * (sketch[i] - mean[i]);
-  return std::sqrt(sum / count);
+  return distance_of_sketches(sketches);
+}
+
+// Returns the last of the distances that a simulation has observed for the records, if it has.
+std::optional<double> last_observed_distance(const std::map<PeerId, messages::Record>& records) {
+  messages::Observation last;
+  for (const auto& [peer, record] : records)
+    if (record.observation.number > last.number) last = record.observation;
+  if (last.number == 0) return std::nullopt;
+  return last.distance;
 }
 
 // Removes a scalar from the peers' summaries. Returns its mean over those that have it and count.
@@ -332,10 +326,9 @@ Result<> MetricsAggregator::add_record(PeerId from, messages::Record record) {
     if (const auto last = reported_.find(from); last != reported_.end() && step <= last->second) return {};
     reported_[from] = step;
     convert_to_totals(row);
-    if (row.logged_only)
-      write(row);
-    else
-      add_async_record(from, std::move(record));
+    const double time = row.seconds;
+    unordered_.emplace(time, std::move(record));
+    take_ready_async_records();
     return {};
   }
   if (completed_until_ && step <= *completed_until_) return {};  // the step is already written
@@ -389,11 +382,15 @@ void MetricsAggregator::complete_ready_steps() {
     ++at;  // complete_step() erases the entry
     if (all_reported(step)) complete_step(step);
   }
+  take_ready_async_records();
+  while (!groups_.empty() && complete()) complete_first_group();
 }
 
 void MetricsAggregator::flush() {
   for (auto& [step, records] : std::exchange(steps_, {}))
     for (auto& [peer, record] : records) write(record.record);
+  for (auto& [time, record] : std::exchange(unordered_, {})) add_to_group(std::move(record));
+  while (!groups_.empty()) complete_first_group();
 }
 
 void MetricsAggregator::rejoined(PeerId peer) { absent_.erase(peer); }
@@ -427,22 +424,76 @@ void MetricsAggregator::write(IntervalRecord& row) {
   drop_staleness(row);
   records_.push_back(row);
   if (row.excluded) return;
-  if (const double accuracy = accuracy_to_show(row); row.logged_only && !std::isnan(accuracy))
+  const double accuracy = accuracy_to_show(row);
+  if (std::isnan(accuracy)) return;
+  if (row.logged_only)
     accuracies_[row.peer] = accuracy;
+  else
+    accuracies_.erase(row.peer);  // the interval has a newer one
 }
 
-// Asynchronous peers are at different steps, so each record is compared with the latest ones of the others.
-void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
-  const messages::Record& now = latest_.insert_or_assign(from, std::move(record)).first->second;
-  IntervalRecord row = now.record;
-  const bool all = latest_.size() + absent_.size() == peers_;
-  // Each estimate reads all sketches, so one for every record would cost the square of the peers.
-  constexpr std::size_t kEstimatesPerInterval = 16;
-  const std::size_t stride = (latest_.size() + kEstimatesPerInterval - 1) / kEstimatesPerInterval;
-  if (all && async_rows_ % stride == 0) async_distance_ = distance_of_sketches(latest_);
-  if (all) row.consensus_distance = async_distance_;
-  write(row);
-  if (!all || ++async_rows_ < latest_.size()) return;
+// Whether no peer can still send a record from before this time.
+bool MetricsAggregator::all_passed(double seconds) {
+  for (std::size_t checked = 0; checked < peers_; ++checked, awaited_ = (awaited_ + 1) % peers_) {
+    const auto peer = static_cast<PeerId>(awaited_);
+    if (absent_.contains(peer) || summaries_.contains(peer)) continue;
+    const auto last = latest_totals_.find(peer);
+    if (last == latest_totals_.end() || last->second.seconds < seconds) return false;
+  }
+  return true;
+}
+
+void MetricsAggregator::take_ready_async_records() {
+  // The others train on while a peer is silent, and their metrics must not wait for it indefinitely.
+  constexpr std::size_t kMaxRecordsPerPeer = 16;
+  while (!unordered_.empty() &&
+         (unordered_.size() > kMaxRecordsPerPeer * peers_ || all_passed(unordered_.begin()->first)))
+    add_to_group(std::move(unordered_.extract(unordered_.begin()).mapped()));
+}
+
+// Peers that keep the same pace get one group for each step, even if one of them is a little ahead.
+void MetricsAggregator::add_to_group(messages::Record record) {
+  const PeerId peer = record.record.peer;
+  const std::uint64_t step = record.record.step;
+  const auto has_peer = [peer](const RecordGroup& each) { return each.records.contains(peer); };
+  const auto later = std::find_if(groups_.rbegin(), groups_.rend(), has_peer).base();
+  if (record.record.logged_only) {
+    if (later == groups_.begin()) return write(record.record);
+    return std::prev(later)->logged.push_back(std::move(record.record));
+  }
+
+  auto group =
+      std::find_if(later, groups_.end(), [step](const RecordGroup& each) { return each.step >= step; });
+  if (group == groups_.end()) {
+    if (later == groups_.end()) groups_.push_back({.step = step});
+    group = std::prev(groups_.end());
+  }
+  group->records.emplace(peer, std::move(record));
+
+  const auto is_complete = [&](const RecordGroup& first) {
+    if (first.records.size() + absent_.size() >= peers_) return true;
+    return groups_.size() > 1 && step > first.step + messages::kMaxLeadSteps;
+  };
+  while (!groups_.empty() && is_complete(groups_.front())) complete_first_group();
+}
+
+// A peer that has no record in the group counts with its previous one.
+void MetricsAggregator::complete_first_group() {
+  RecordGroup group = std::move(groups_.front());
+  groups_.pop_front();
+  for (const auto& [peer, record] : group.records)
+    if (!absent_.contains(peer)) latest_.insert_or_assign(peer, record);
+  const bool all = !latest_.empty() && latest_.size() + absent_.size() == peers_;
+  double distance = kUnknown;
+  if (all) distance = last_observed_distance(group.records).value_or(distance_of_records(latest_));
+  for (auto& [peer, record] : group.records) {
+    record.record.consensus_distance = distance;
+    write(record.record);
+  }
+  for (IntervalRecord& row : group.logged) write(row);
+  if (!all) return;
+  async_rows_ += group.records.size();
+  if (async_rows_ < latest_.size()) return;
   async_rows_ = 0;
   std::vector<const IntervalRecord*> rows;
   std::uint64_t steps = 0;
@@ -452,7 +503,7 @@ void MetricsAggregator::add_async_record(PeerId from, messages::Record record) {
   }
   completed_.push_back(mean_of(rows));
   completed_.back().step = steps / latest_.size();
-  completed_.back().consensus_distance = row.consensus_distance;
+  completed_.back().consensus_distance = distance;
 }
 
 // Computes the consensus distance and writes the rows of a step that all peers have reported.
@@ -472,7 +523,7 @@ void MetricsAggregator::complete_step(std::uint64_t step) {
     return entry.second.steps < step && !absent_.contains(entry.first);
   });
   const bool single = records.size() == 1 && peers_ - absent_.size() > 1;
-  const double distance = partial || single ? kUnknown : distance_of_sketches(records);
+  const double distance = partial || single ? kUnknown : distance_of_records(records);
   std::vector<const IntervalRecord*> rows;
   for (auto& [peer, record] : records) {
     IntervalRecord& row = record.record;

@@ -3,7 +3,9 @@
 // One peer of a run has a MetricsAggregator. Call open(), add the peers' messages as they arrive, and call
 // finish() once complete() is true. The records of a step are held back until all members have reported it,
 // because the consensus distance (how far the models are from their average) needs all their sketches.
-// Asynchronous peers have no common steps, so each record is compared with the latest ones of the others.
+// Asynchronous peers have no common steps. Their records are taken in the order of their times, in groups
+// that have at most one of each peer, and the distance is that at the end of the group. A real run estimates
+// it from each peer's latest sketch, whereas a simulation has observed it.
 //
 // A process that joins late counts its time and traffic from zero. The aggregator adds offsets, so that the
 // files always show totals of the run.
@@ -11,6 +13,7 @@
 // Does not communicate. Not thread-safe.
 #pragma once
 
+#include <deque>
 #include <limits>
 #include <map>
 #include <memory>
@@ -105,7 +108,10 @@ class MetricsAggregator {
   bool all_reported(std::uint64_t step);
   void complete_step(std::uint64_t step);
   void complete_ready_steps();
-  void add_async_record(PeerId from, messages::Record record);
+  bool all_passed(double seconds);
+  void take_ready_async_records();
+  void add_to_group(messages::Record record);
+  void complete_first_group();
   void drop_staleness(IntervalRecord& row);
   void write(IntervalRecord& row);
 
@@ -117,7 +123,7 @@ class MetricsAggregator {
   std::string transport_;
   std::size_t peers_;
   std::set<PeerId> absent_;
-  std::size_t awaited_ = 0;  // the peer at which all_reported() has stopped, and begins the next time
+  std::size_t awaited_ = 0;  // the peer at which a search for missing records has stopped, and begins again
   std::map<PeerId, std::uint64_t> reported_;  // each peer's last step
   struct Counts {
     double seconds = 0;
@@ -134,10 +140,17 @@ class MetricsAggregator {
   std::optional<std::uint64_t> completed_until_;
   std::vector<RecordWriter> writers_;
   std::map<std::uint64_t, std::map<PeerId, messages::Record>> steps_;  // steps that await more records
-  // Asynchronous runs only: each peer's most recent record.
-  std::map<PeerId, messages::Record> latest_;
-  std::size_t async_rows_ = 0;           // records received since the last completed interval
-  double async_distance_ = kUnknown;     // the latest estimate of the consensus distance
+  // For asynchronous runs.
+  struct RecordGroup {
+    std::uint64_t step = 0;  // of its first record
+    std::map<PeerId, messages::Record> records = {};
+    std::vector<IntervalRecord> logged = {};  // without a sketch; each follows its peer's record
+  };
+  std::multimap<double, messages::Record> unordered_;  // by time; an earlier record may yet arrive
+  std::deque<RecordGroup> groups_;                     // that may get more records
+  std::map<PeerId, messages::Record> latest_;          // each peer's most recent one in a complete group
+  std::size_t async_rows_ = 0;                         // sketches since the last completed interval
+
   std::vector<IntervalRecord> records_;  // all rows, kept for the HTML report, without their staleness
   std::size_t taken_records_ = 0;        // see take_new_records()
   std::vector<Incident> incidents_;

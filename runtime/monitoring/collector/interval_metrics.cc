@@ -182,12 +182,11 @@ void IntervalMetrics::close_record() {
   extra_records_.clear();
 }
 
-void IntervalMetrics::add_sketch(std::vector<double> sketch) {
+void IntervalMetrics::add_sketch(std::vector<double> sketch, messages::Observation observation) {
   const auto oldest = std::ranges::find_if(closed_, lacks_sketch);
-  if (oldest != closed_.end())
-    oldest->sketch = std::move(sketch);
-  else
-    open_.value().sketch = std::move(sketch);
+  messages::Record& record = oldest != closed_.end() ? *oldest : open_.value();
+  record.sketch = std::move(sketch);
+  record.observation = observation;
 }
 
 std::vector<messages::Record> IntervalMetrics::take_ready() {

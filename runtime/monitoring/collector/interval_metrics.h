@@ -77,7 +77,7 @@ class IntervalMetrics {
   // Does nothing if no record is open.
   void close_record();
   // Completes the oldest record that lacks a sketch. REQUIRES: there is one.
-  void add_sketch(std::vector<double> sketch);
+  void add_sketch(std::vector<double> sketch, messages::Observation observation = {});
   // Removes and returns the closed records, in step order, up to the first that lacks its sketch.
   std::vector<messages::Record> take_ready();
 

@@ -43,8 +43,8 @@ void MetricsLogger::record(std::uint64_t step, double learning_rate) {
   delivery_.send_records(intervals_.take_ready());
 }
 
-void MetricsLogger::add_sketch(std::vector<double> sketch) {
-  intervals_.add_sketch(std::move(sketch));
+void MetricsLogger::add_sketch(std::vector<double> sketch, messages::Observation observation) {
+  intervals_.add_sketch(std::move(sketch), observation);
   delivery_.send_records(intervals_.take_ready());
 }
 

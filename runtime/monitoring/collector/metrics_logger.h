@@ -58,7 +58,7 @@ class MetricsLogger {
   // from which the aggregator estimates the distance between the peers' models. Call it once for each
   // record(), because a record without a sketch also holds back all later records.
   // REQUIRES: there is such a record, and `sketch` is not empty.
-  void add_sketch(std::vector<double> sketch);
+  void add_sketch(std::vector<double> sketch, messages::Observation observation = {});
 
   // Closes the open record, if there is one, and sends it unless it is still waiting for its sketch.
   void send_row();

@@ -49,6 +49,13 @@ void PeerTotals::stop_clock() {
   final_waited_ = stats().waited;
 }
 
+void PeerTotals::stop_counters(Duration last_rounds_wait, std::uint64_t discarded_bytes) {
+  final_seconds_ += seconds(last_rounds_wait);
+  final_waited_ += last_rounds_wait;
+  final_stats_ = stats();
+  final_stats_->bytes_received -= discarded_bytes;
+}
+
 PeerSummary PeerTotals::summary() const {
   const SessionStats totals = final_stats_ ? *final_stats_ : stats();
   PeerSummary summary{.peer = session_.rank(),

@@ -50,8 +50,10 @@ class PeerTotals {
 
   // Captures the training time and the waiting time for the summary.
   void stop_clock();
-  // Captures the traffic for the summary. Call it after stop_clock() and ExchangeSession::finish().
-  void stop_counters() { final_stats_ = stats(); }
+  // Captures the traffic for the summary. Call it after stop_clock() and ExchangeSession::finish(). The
+  // result includes the rounds that were open at stop_clock(), so `last_rounds_wait` counts as training. It
+  // includes nothing of the `discarded_bytes` that have arrived since.
+  void stop_counters(Duration last_rounds_wait, std::uint64_t discarded_bytes);
   bool stopped() const { return final_stats_.has_value(); }
   // Discards what has been captured, because the peer has lost its session and may train again.
   void restart_counters() { final_stats_.reset(); }

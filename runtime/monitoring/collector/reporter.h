@@ -38,7 +38,7 @@
 //   }
 //   reporter.stop_clock();
 //   session.finish(...);
-//   reporter.totals().stop_counters();
+//   reporter.totals().stop_counters(session.last_rounds_wait(), discarded_bytes);
 //   reporter.results().write(results);
 //   session.leave();
 //

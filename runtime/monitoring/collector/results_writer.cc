@@ -1,5 +1,6 @@
 #include "runtime/monitoring/collector/results_writer.h"
 
+#include <algorithm>
 #include <utility>
 
 #include "base/input_limits.h"
@@ -32,6 +33,11 @@ PeerSummary ResultsWriter::summary() const {
   PeerSummary summary = totals_.summary();
   summary.steps = intervals_.steps_taken();
   summary.phases = progress_.seconds_by_phase();
+  if (const double wait = seconds(session_->last_rounds_wait()); wait > 0 && totals_.stopped()) {
+    summary.phases[std::string(phase_name(RunPhase::training))] += wait;
+    double& finishing = summary.phases[std::string(phase_name(RunPhase::finishing))];
+    finishing = std::max(0.0, finishing - wait);
+  }
   summary.shares_dataset = shares_dataset_;
   return summary;
 }

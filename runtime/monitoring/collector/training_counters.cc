@@ -121,6 +121,12 @@ Result<> TrainingCounters::untimed(const std::function<Result<>()>& work) {
   return status;
 }
 
+// It moves the origins, so a later start(), as after a resume, does not leave out that time again.
+void TrainingCounters::leave_out(double elapsed_s, Duration waited) {
+  started_ = started_ + from_seconds(elapsed_s);
+  (device_.enabled() ? earlier_device_wait_ : excluded_.waited) += waited;
+}
+
 void TrainingCounters::save(const StateWriter& to) const {
   const Totals until_now = totals();
   stored::TrainingTotals saved;

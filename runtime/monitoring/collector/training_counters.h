@@ -74,6 +74,8 @@ class TrainingCounters {
 
   // Calls `work`, whose duration counts neither as training nor as waiting, and returns its result.
   Result<> untimed(const std::function<Result<>()>& work);
+  // Does the same for work that has ended, took `elapsed_s`, and has `waited` for a part of that.
+  void leave_out(double elapsed_s, Duration waited);
 
   // Write and read the totals in a checkpoint. Errors: corrupt.
   void save(const StateWriter& to) const;

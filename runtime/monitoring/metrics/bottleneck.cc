@@ -69,7 +69,7 @@ std::string describe_bottleneck(const std::map<PeerId, StatusReport>& reports,
 
   const PeerId sender = std::ranges::max(peers, {}, busiest_link);
   const std::string link = describe_limiting_link(sender, reports.at(sender).busiest_link, uplinks, hosts);
-  const std::string remedy = "to hide the exchange, accumulate more batches per step";
+  const std::string remedy = "to exchange less often, accumulate more batches per step";
   if (all_wait_for_links) return fmt::format("{}\n{}", link, remedy);
   // The speedup estimate describes one peer, which may not be among those that wait.
   if (is_asynchronous && sending(sender) >= most_waiting)

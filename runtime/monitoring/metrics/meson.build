@@ -8,6 +8,7 @@ metrics_sources = files(
   'logged_names.cc',
   'loss_trend.cc',
   'messages.cc',
+  'sketch_distance.cc',
   'speedup_estimate.cc',
   'stalls.cc',
   'summary.cc',

@@ -132,6 +132,8 @@ void encode_record(const Record& from, wire::MetricsRecord* to) {
     entry->mutable_values()->Add(values.begin(), values.end());
   }
   to->mutable_sketch()->Add(from.sketch.begin(), from.sketch.end());
+  to->set_observation_number(from.observation.number);
+  to->set_observed_distance(from.observation.distance);
 }
 
 Result<Record> decode_record(const wire::MetricsRecord& from) {
@@ -158,7 +160,9 @@ Result<Record> decode_record(const wire::MetricsRecord& from) {
   for (const wire::LoggedValues& entry : from.earlier())
     record.earlier[escape_controls(entry.name(), "")].assign(entry.values().begin(), entry.values().end());
   record.logged_only = from.sketch().empty();
-  return Record{std::move(record), std::vector<double>(from.sketch().begin(), from.sketch().end())};
+  return Record{std::move(record),
+                std::vector<double>(from.sketch().begin(), from.sketch().end()),
+                {from.observation_number(), from.observed_distance()}};
 }
 
 void encode_transfer(const TransferStatus& transfer, wire::LongTransfer* to) {

@@ -29,10 +29,20 @@ inline constexpr std::string_view kAwaited = "awaited";   // the peers that caus
 
 inline constexpr std::size_t kMaxAccounts = 1 << 16;  // in one message or file
 
+// Asynchronous peers keep the same pace as long as none is this many steps ahead of another.
+inline constexpr std::uint64_t kMaxLeadSteps = 2;
+
+// The consensus distance at the time of a record; see runtime/state/consensus_observer.h.
+struct Observation {
+  std::uint64_t number = 0;  // orders those of all peers; 0 if there is none
+  double distance = 0;
+};
+
 struct Record {
   IntervalRecord record;
   // Count sketch of the model at record.step, for the consensus distance. Empty if record.logged_only.
   std::vector<double> sketch;
+  Observation observation = {};
 };
 
 // A process counts only its own training time and traffic. One that has joined a run in progress sends this

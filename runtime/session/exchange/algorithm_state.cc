@@ -349,7 +349,7 @@ Result<> AlgorithmState::start_from_mean() {
     auto guard = data_.lock();
     std::span<float> mean;
     if (has_large_chunks)
-      for (const std::span<float> snapshot : guard->idle_memory())
+      for (const std::span<float> snapshot : data_.idle_memory())
         if (snapshot.size() >= count) mean = snapshot.first(count);
     Buffer<float> extra(&data_.stream(), count - mean.size());
     if (mean.empty()) mean = extra.span();

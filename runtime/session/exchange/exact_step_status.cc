@@ -47,6 +47,8 @@ Result<std::string> summarize_exact_step(const std::map<PeerId, std::string>& re
     }
     if (report->has_compute_seconds())
       summary.set_compute_seconds(std::max(summary.compute_seconds(), report->compute_seconds()));
+    summary.set_mean_compute_seconds(
+        std::max(summary.mean_compute_seconds(), report->mean_compute_seconds()));
     if (flags.ends_step()) sources.emplace(flags.follows() ? SourceKind::follows : SourceKind::trains, peer);
     if (flags.uncompared()) sources.emplace(SourceKind::has_finished, peer);
     ReplicaCheck::Digest& digest = digests[peer];
@@ -90,7 +92,8 @@ Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::si
   if (!format) return malformed_result();
   std::optional<PeerId> outlier;
   if (summary->has_outlier()) outlier = summary->outlier();
-  if (!std::isfinite(summary->compute_seconds()) || summary->compute_seconds() < 0) return malformed_result();
+  for (const double seconds : {summary->compute_seconds(), summary->mean_compute_seconds()})
+    if (!std::isfinite(seconds) || seconds < 0) return malformed_result();
   std::optional<double> compute_seconds;
   if (summary->has_compute_seconds()) compute_seconds = summary->compute_seconds();
   return ExactStepStatus{.any = summary->flags(),
@@ -101,7 +104,8 @@ Result<ExactStepStatus> parse_exact_step_summary(std::string_view bytes, std::si
                          .difference = summary->difference(),
                          .outlier = outlier,
                          .outlier_magnitude = summary->outlier_magnitude(),
-                         .compute_seconds = compute_seconds};
+                         .compute_seconds = compute_seconds,
+                         .mean_compute_seconds = summary->mean_compute_seconds()};
 }
 
 }  // namespace gossamer

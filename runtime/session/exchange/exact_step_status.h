@@ -31,6 +31,7 @@ struct ExactStepStatus {
   std::optional<PeerId> outlier;  // its gradient is implausible, and some other peer's is not
   float outlier_magnitude = 0;
   std::optional<double> compute_seconds = {};
+  double mean_compute_seconds = 0;
 };
 
 // Compares the largest element of a gradient with the peers' median.

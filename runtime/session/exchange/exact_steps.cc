@@ -82,6 +82,7 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   if (own.has_gradient() || own.ends_step()) {
     GOSSAMER_TRY_ASSIGN(const std::optional<double> computed, planner_.time_step());
     if (computed) report.set_compute_seconds(*computed);
+    report.set_mean_compute_seconds(planner_.mean_step_seconds());
   }
   report.set_gradient_size(gradient.size());
   report.set_largest_magnitude(magnitude);
@@ -104,8 +105,9 @@ Result<ExactSteps::Status> ExactSteps::agree(const Flags& own, VectorView gradie
   GOSSAMER_TRY(check_calls_match(status.any));
   if (status.difference.empty()) {
     if (!status.compute_seconds) return status;
-    GOSSAMER_TRY_ASSIGN(const bool has_new_type,
-                        planner_.add_step(*status.compute_seconds, !status.any.stays_exact()));
+    GOSSAMER_TRY_ASSIGN(
+        const bool has_new_type,
+        planner_.add_step(*status.compute_seconds, status.mean_compute_seconds, !status.any.stays_exact()));
     if (has_new_type) return agree(own, gradient, magnitude);  // the reports have named the old one
     return status;
   }

@@ -7,8 +7,8 @@
 namespace gossamer {
 
 Result<> GradientCopy::prepare(VectorView layout) {
-  const LockedEngine engine = data_.lock();
-  std::vector<std::span<float>> blocks = engine->idle_memory();
+  const auto guard = data_.lock();
+  std::vector<std::span<float>> blocks = data_.idle_memory();
   // Sizes are counted in floats, so that every segment is aligned to 4 bytes.
   std::size_t needed = 0;
   std::size_t idle = 0;

@@ -13,14 +13,6 @@
 #include "runtime/group/data_plane/session_state.pb.h"
 
 namespace gossamer {
-namespace {
-
-// The lookahead that gives the midpoint of the last update; see gossip/update/stabilizer.h.
-constexpr float kMidpoint = -0.5f;
-
-void negate(Stream& stream, VectorView vector) { update_view(stream, -2, vector, vector); }
-
-}  // namespace
 
 VectorExchange::VectorExchange(const SessionOptions& session, const Clock& clock,
                                const SessionPosition& position, DataPlane& data, WaitLoop& wait)
@@ -31,12 +23,9 @@ VectorExchange::VectorExchange(const SessionOptions& session, const Clock& clock
       log_(session.log),
       recommend_(session.recommend),
       free_running_(is_free_running(options_)),
-      late_(applies_late(options_)),
-      delayed_(options_.overlap == Overlap::delayed),
-      looks_ahead_(options_.mixing.lookahead),
-      damps_(damps_updates(options_)),
-      adjuster_(damps_),
-      stability_(session, position, data) {}
+      stability_(options_, recommend_, position, *this, [this](const std::string& warning) {
+        if (log_) log_->warn("{}", warning);
+      }) {}
 
 // The engine's thread may still be reducing the delayed gradient.
 VectorExchange::~VectorExchange() {
@@ -45,11 +34,10 @@ VectorExchange::~VectorExchange() {
 
 void VectorExchange::reserve(const Layout& layout) {
   constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
-  const auto guard = data_.lock();
-  adjuster_.reserve(layout.tensors().size());
-  stability_.reserve(layout.size());
-  if (damps_ && !looks_ahead_) copy_ = copy_format_.emplace(data_.stream(), layout, nullptr).allocate();
-  if (!delayed_ || !data_.exchanges_gradients()) return;
+  stability_.reserve(data_.stream(), layout.size());
+  data_.set_update_copy({});
+  data_.set_update_copy(update_.emplace(options_, layout, data_.stream()).memory());
+  if (!is_delayed() || !data_.exchanges_gradients()) return;
   const std::size_t size = layout.size();
   delayed_gradient_ = Buffer<float>(&data_.stream(), size);
   swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
@@ -57,7 +45,7 @@ void VectorExchange::reserve(const Layout& layout) {
 
 void VectorExchange::apply(VectorView vector) {
   data_.lock()->apply(vector);
-  if (!looks_ahead_) before_update_.clear();  // the correction would count as an update
+  if (!looks_ahead()) update_->forget();  // the correction would count as an update
 }
 
 // Starts a round without waiting for it. A model first receives the corrections that are ready.
@@ -66,7 +54,7 @@ Result<> VectorExchange::publish(VectorView vector, double lr) {
   LockedEngine engine = data_.lock();
   if (!data_.exchanges_gradients()) engine->apply(vector);
   engine->publish(vector, lr);
-  before_update_.clear();
+  update_->forget();
   outstanding_ = true;
   return wait_.progress(std::move(engine));
 }
@@ -89,39 +77,21 @@ Result<> VectorExchange::blocking_round(VectorView vector, double lr) {
 
 // Runs a round of an unstable run.
 Result<> VectorExchange::stabilizing_round(double lr) {
-  const bool has_copy = !looks_ahead_ && !before_update_.empty();
-  // An exact average must leave the models equal.
-  if (remedy() == Stabilizer::Remedy::midpoints && has_copy && options_.synchronization.average_every == 0)
-    return blocking_round_at_midpoint(lr);
-  return blocking_round(data_.model(), lr);
-}
-
-// Does for a run without lookahead what begin_update() leaves to the engine otherwise. The round works in
-// place, so the copy of the model holds the second half of the update meanwhile.
-Result<> VectorExchange::blocking_round_at_midpoint(double lr) {
-  Stream& stream = data_.stream();
   const VectorView model = data_.model();
-  const VectorView copy = copy_format_->view(copy_);
-  {
-    const auto guard = data_.lock();
-    // Rounding the midpoint first makes both halves exact for 16-bit weights.
-    const ExtrapolatedRange all[] = {{.count = model.size(), .factor = kMidpoint}};
-    extrapolate(stream, all, model, copy);
-    update_view(stream, -1, model, copy);  // copy = model - midpoint
-    negate(stream, copy);
-    update_view(stream, 1, copy, model);  // model = midpoint
-  }
+  if (!update_->mixes_midpoint(remedy())) return blocking_round(model, lr);
+  LockedEngine guard = data_.lock();
+  update_->move_to_midpoint(model);
+  guard.unlock();
   const Result<> status = blocking_round(model, lr);
-  const auto guard = data_.lock();
-  negate(stream, copy);
-  update_view(stream, 1, copy, model);
+  guard.lock();
+  update_->return_from_midpoint(model);
   return status;
 }
 
 Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
   GOSSAMER_TRY(
       wait_.for_engine([](Engine& engine) { return engine.open_rounds() == 0 && engine.can_publish(); }));
-  if (!delayed_) return blocking_round(gradient, lr);
+  if (!is_delayed()) return blocking_round(gradient, lr);
 
   // Swap the new gradient with the previous average, and let the engine reduce it in place.
   apply(delayed_gradient_.span());
@@ -156,29 +126,40 @@ void VectorExchange::use_idle_time(void* stream) {
 }
 
 void VectorExchange::begin_update(std::span<const MomentumRange> momentum) {
-  adjuster_.begin_step();
-  if (!looks_ahead_) {
+  if (!looks_ahead()) {
     const auto guard = data_.lock();
-    const VectorView copy = copy_format_->view(copy_);
-    copy_view(data_.stream(), data_.model(), copy);
-    before_update_.clear();
-    copy.for_each_segment([this](const VectorSegment& segment) { before_update_.push_back(segment); });
-    return;
+    return update_->begin(data_.model());
   }
   stability_.judge_round();
-  const MomentumRange midpoint[] = {{.count = data_.model().size(), .momentum = kMidpoint}};
-  if (remedy() != Stabilizer::Remedy::none) momentum = {};  // a round that is not delayed needs no prediction
-  if (remedy() == Stabilizer::Remedy::midpoints) momentum = midpoint;
+  const std::vector<MomentumRange> lookahead = lookahead_with(remedy(), momentum, model_size());
   const LockedEngine engine = data_.lock();
   outstanding_ = false;
-  before_update_ = engine->prepare_lookahead(data_.model(), momentum);
+  update_->begin_with(engine->prepare_lookahead(data_.model(), lookahead));
 }
 
 void VectorExchange::end_update(std::span<const TensorUpdate> updates, std::uint64_t rounding) {
-  if (before_update_.empty()) return;
+  if (!update_->has_begun()) return;
   const LockedEngine engine = data_.lock();
-  adjuster_.adjust(data_.stream(), engine->with_outer_momentum(updates), VectorView(before_update_),
-                   data_.model(), rounding);
+  update_->adjust(engine->with_outer_momentum(updates), data_.model(), rounding);
+}
+
+MonitoredPeer::Rounds VectorExchange::rounds() const {
+  const LockedEngine engine = data_.lock();
+  return {.next = engine->next_round(),
+          .closed = engine->rounds_closed(),
+          .correction_norm = engine->stats().correction_norm,
+          .heard_stage = engine->heard_stage()};
+}
+
+std::vector<double> VectorExchange::scales() const {
+  const auto guard = data_.lock();
+  return data_.update_guard().scales();
+}
+
+Round VectorExchange::sample_model(std::span<float> sample) {
+  const LockedEngine engine = data_.lock();
+  sample_weights(data_.stream(), data_.model(), sample);
+  return engine->rounds_closed();
 }
 
 // Warns once if an asynchronous peer mixes far less often than it steps. The windows grow, so that a slow
@@ -222,10 +203,10 @@ Result<> VectorExchange::mix_model(double lr) {
   GOSSAMER_TRY(wait_until_ready());
   GOSSAMER_TRY(stability_.begin_round(lr));
   if (remedy() != Stabilizer::Remedy::none) return stabilizing_round(lr);
-  if (!free_running_ && !late_) return blocking_round(data_.model(), lr);
+  if (!free_running_ && !applies_late(options_)) return blocking_round(data_.model(), lr);
   GOSSAMER_TRY(start_round(data_.model(), lr));
   if (data_.traits().asynchronous) watch_skipped_exchanges();
-  if (free_running_ || delayed_) return {};
+  if (free_running_ || is_delayed()) return {};
   return wait_.for_rounds();
 }
 
@@ -272,7 +253,7 @@ void VectorExchange::save(Engine& engine, const StateWriter& to) const {
   to.message("exchange", state);
   if (state.has_delayed_gradient())
     write_tensor(&data_.stream(), to, "delayed_gradient", delayed_gradient_.span());
-  adjuster_.save(data_.stream(), to);
+  update_->adjuster().save(data_.stream(), to);
   stability_.save(to);
   if (keeps_correction()) engine.save_corrections(to.scope("corrections"));
 }
@@ -281,7 +262,7 @@ Result<> VectorExchange::load(Engine& engine, const StateReader& from) {
   GOSSAMER_TRY_ASSIGN(const auto state, from.message<stored::ExchangeState>("exchange"));
   if (state.has_delayed_gradient())
     GOSSAMER_TRY(read_tensor(&data_.stream(), from, "delayed_gradient", delayed_gradient_.span()));
-  GOSSAMER_TRY(adjuster_.load(data_.stream(), from));
+  GOSSAMER_TRY(update_->adjuster().load(data_.stream(), from));
   GOSSAMER_TRY(stability_.load(from));
   engine.announce_stage(0);  // the checkpoint may be from before the instability
   if (!keeps_correction()) return {};
@@ -291,7 +272,7 @@ Result<> VectorExchange::load(Engine& engine, const StateReader& from) {
 }
 
 void VectorExchange::discard_pending() {
-  before_update_.clear();
+  update_->forget();
   outstanding_ = false;
   if (delayed_gradient_.size() > 0) clear(data_.stream(), delayed_gradient_.span());
 }

@@ -18,22 +18,22 @@
 #include <utility>
 
 #include "base/state_archive.h"
-#include "gossip/chunk_store.h"
-#include "gossip/update/damping.h"
 #include "kernels/buffer.h"
 #include "runtime/group/data_plane/stability.h"
 #include "runtime/group/wait_loop.h"
+#include "runtime/session/exchange/update_copy.h"
 
 namespace gossamer {
 
-class VectorExchange {
+class VectorExchange final : private MonitoredPeer {
  public:
   // The arguments must outlive this object.
   VectorExchange(const SessionOptions& session, const Clock& clock, const SessionPosition& position,
                  DataPlane& data, WaitLoop& wait);
   ~VectorExchange();
 
-  // Allocates the buffers for vectors with this layout. Call it once, after DataPlane::open().
+  // Allocates the buffers for vectors with this layout. Call it after DataPlane::open(), and again if the
+  // plan changes the overlap. REQUIRES: the engine's lock is held.
   void reserve(const Layout& layout);
 
   // These verify that every step reduces a gradient. A loop may learn only after the next reduction that a
@@ -49,7 +49,7 @@ class VectorExchange {
   // zero in the first step.
   Result<> reduce_gradient(VectorView gradient, double lr);
   // Whether begin_update() may be called.
-  bool sees_updates() const { return looks_ahead_ || damps_; }
+  bool sees_updates() const { return update_ && update_->is_needed(); }
   // Copies the model before the optimizer changes it. With lookahead, it first applies the delayed round's
   // result, and no round may be open.
   void begin_update(std::span<const MomentumRange> momentum);
@@ -90,11 +90,24 @@ class VectorExchange {
   Stability& stability() { return stability_; }
 
  private:
-  bool keeps_correction() const { return late_ && !free_running_ && !data_.exchanges_gradients(); }
+  // MonitoredPeer
+  std::size_t model_size() const override { return data_.model().size(); }
+  bool exchanges_gradients() const override { return data_.exchanges_gradients(); }
+  bool is_excluded() const override { return data_.is_excluded(); }
+  Rounds rounds() const override;
+  std::vector<float> checked_magnitudes() const override { return data_.checked_magnitudes(); }
+  std::vector<double> scales() const override;
+  Round sample_model(std::span<float> sample) override;
+  void announce_stage(std::uint8_t stage) override { data_.lock()->announce_stage(stage); }
+
+  bool looks_ahead() const { return options_.mixing.lookahead; }
+  bool is_delayed() const { return options_.overlap == Overlap::delayed; }
+  bool keeps_correction() const {
+    return applies_late(options_) && !free_running_ && !data_.exchanges_gradients();
+  }
   Result<> publish(VectorView vector, double lr);
   Result<> start_round(VectorView vector, double lr);
   Result<> stabilizing_round(double lr);
-  Result<> blocking_round_at_midpoint(double lr);
   void watch_skipped_exchanges();
   Stabilizer::Remedy remedy() const { return stability_.remedy(); }
 
@@ -105,19 +118,12 @@ class VectorExchange {
   Log* const log_;
   const Recommend& recommend_;
   const bool free_running_;
-  const bool late_;                 // see applies_late()
-  const bool delayed_;              // overlap: delayed
-  const bool looks_ahead_;          // it sends the model that the momentum predicts
-  const bool damps_;                // see gossip/update/damping.h
   int reductions_ = 0;              // pending; see count_reduction()
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
   Buffer<float> swap_block_;
 
-  UpdateAdjuster adjuster_;
-  std::optional<ChunkStore> copy_format_;  // of `copy_`, which exists unless the engine has one for lookahead
-  Buffer<float> copy_;
-  std::vector<VectorSegment> before_update_;  // either copy, from begin_update() until the next round
+  std::optional<UpdateCopy> update_;  // set by reserve()
   Stability stability_;
 
   // The steps in which watch_skipped_exchanges() is counting.

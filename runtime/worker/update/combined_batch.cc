@@ -1,7 +1,6 @@
 #include "runtime/worker/update/combined_batch.h"
 
 #include <fmt/format.h>
-#include <fmt/ranges.h>
 
 #include <algorithm>
 #include <cmath>
@@ -10,20 +9,13 @@
 #include "base/message.h"
 #include "base/random.h"
 #include "runtime/config/composition.h"
-#include "runtime/coordination/progress/balancer.h"
-#include "runtime/coordination/progress/job_progress.h"
-#include "runtime/coordination/statistics/async_all_reduce.h"
-#include "runtime/coordination/statistics/norm_exchange.h"
+#include "runtime/coordination/statistics/routes.h"
 #include "runtime/coordination/statistics/statistics.pb.h"
-#include "runtime/worker/worker.h"
 
 namespace gossamer {
 namespace {
 
 static_assert(device::ClippingPlan::kPieces == BatchStatistics::kHistory);
-
-// In units of timeouts.stall. That is a minute by default, well below the timeouts of NCCL and Gloo.
-constexpr int kSpikeTimeoutStalls = 12;
 
 constexpr const char* kClippedNorms = "norm/clipped";
 
@@ -66,49 +58,45 @@ device::ClippingPlan ClippingCall::plan(double spike_norm) const {
   return result;
 }
 
-CombinedBatch::CombinedBatch(Worker& worker, UpdateStatistics& statistics, ClippingOptions options)
-    : worker_(worker),
+CombinedBatch::CombinedBatch(UpdateHost& host, UpdateStatistics& statistics, ClippingOptions options)
+    : host_(host),
       statistics_(statistics),
       options_(std::move(options)),
-      algorithm_reduces_(reduces_gradients_without_state(worker.environment().config)) {}
+      algorithm_reduces_(reduces_gradients_without_state(host.config())) {}
 
-bool CombinedBatch::in_exact_start() const { return worker_.session().exact_steps().in_exact_start(); }
+bool CombinedBatch::clips_after_reduction() const { return algorithm_reduces_ || host_.in_exact_start(); }
 
-bool CombinedBatch::clips_after_reduction() const { return algorithm_reduces_ || in_exact_start(); }
+bool CombinedBatch::is_exact() const { return clips_after_reduction() || host_.config().topology.peers == 1; }
 
-bool CombinedBatch::is_exact() const {
-  return clips_after_reduction() || worker_.session().group().size() == 1;
-}
-
-std::size_t CombinedBatch::peers() const { return sampling_members(worker_.session()).size(); }
+std::size_t CombinedBatch::peers() const { return host_.sampled_member_count(); }
 
 // Whether this process has the history of its peer's gradient norms.
 bool CombinedBatch::keeps_norms() const {
-  const LocalGroup& node = worker_.environment().node;
+  const LocalGroup& node = host_.node();
   return !node.sharded || node.is_leader();
 }
 
 // Steps with other shares have other values, just like those with other parameters.
 std::uint32_t CombinedBatch::tag_of_shares() const {
-  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
+  const std::uint64_t since = host_.shares().at(host_.steps()).step;
   return since == 0 ? 0 : static_cast<std::uint32_t>(mix_seed(2, since));
 }
 
 // The factor by which the latest change has multiplied this peer's count. A sum over its micro-batches grows
 // by as much.
 double CombinedBatch::growth_of_share() const {
-  const ShareHistory& history = worker_.progress().balancer().history();
-  const ShareChange& current = history.at(worker_.steps());
+  const ShareHistory& history = host_.shares();
+  const ShareChange& current = history.at(host_.steps());
   if (current.step == 0) return 1;
-  const PeerId rank = worker_.session().group().rank();
+  const PeerId rank = host_.rank();
   return current.weight_of(rank) / history.at(current.step - 1).weight_of(rank);
 }
 
 // A gradient without noise grows with the count. The limit for spikes allows for that until it rests on steps
 // with the new count.
 double CombinedBatch::spike_allowance() const {
-  const std::uint64_t since = worker_.progress().balancer().history().at(worker_.steps()).step;
-  if (worker_.steps() > since + BatchStatistics::kStepsPerSubset) return 1;  // the statistics lag by a step
+  const std::uint64_t since = host_.shares().at(host_.steps()).step;
+  if (host_.steps() > since + BatchStatistics::kStepsPerSubset) return 1;  // the statistics lag by a step
   const double growth = std::max(growth_of_share(), 1.);
   return growth * growth;
 }
@@ -126,19 +114,19 @@ ClippingCall CombinedBatch::begin_clipping(std::span<const std::uint32_t> tensor
   call.is_exact = is_exact();
   call.observation = {
       .name = name, .subset = subset, .is_averaged = call.is_exact, .is_replicated = !evaluating};
-  const ExchangeSession& session = worker_.session();
-  const RunConfig& config = worker_.environment().config;
-  call.may_settle_late = !only_measures && !evaluating && config.tuned &&
-                         config.overlap == Overlap::delayed && samples_are_aligned(session) &&
-                         !session.exchanges_gradients();
+  const ExchangeOptions& planned = host_.planned_options();
+  const bool has_tuned_hops =
+      (planned.tuned && planned.overlap == Overlap::delayed) || waits_for_tuned_hops(planned);
+  call.may_settle_late = !only_measures && !evaluating && has_tuned_hops &&
+                         has_aligned_samples(host_.schedule()) && !host_.exchanges_gradients();
   if (call.is_exact) {
     // The last norm of the exact start is the first estimate under gossip.
-    call.needs_value = keeps_norms() && in_exact_start();
+    call.needs_value = keeps_norms() && host_.in_exact_start();
     return call;
   }
 
-  if (options_.clips_sent_gradients_locally && session.exchanges_gradients()) {
-    call.estimate.pieces.front().weight = static_cast<double>(session.group().size());
+  if (options_.clips_sent_gradients_locally && host_.exchanges_gradients()) {
+    call.estimate.pieces.front().weight = static_cast<double>(host_.config().topology.peers);
     return call;
   }
 
@@ -192,19 +180,18 @@ Result<> CombinedBatch::decline(const std::string& name) {
 Result<> CombinedBatch::offer(const std::string& name, std::span<const float> sketch) {
   // After an overflow, the front end has already ended the step, and the next one has not begun.
   if (options_.before_offer && std::isfinite(sketch.front())) options_.before_offer();
-  if (!keeps_norms() || worker_.session().admission().in_dry_run()) return {};
-  return worker_.norm_exchange().offer(worker_.steps() + 1, name,
-                                       BatchStatistics::summarize(sketch.front(), sketch.subspan(1)));
+  if (!keeps_norms()) return {};
+  return host_.offer_gradient(name, sketch);
 }
 
 // Returns the squared norm of this step's mean gradient, or `estimate` if no other peer has a gradient.
 Result<double> CombinedBatch::measure_spike(double estimate) {
-  const LocalGroup& node = worker_.environment().node;
-  if (!node.sharded) return wait_for_other_peers(estimate);
+  const LocalGroup& node = host_.node();
+  if (!node.sharded) return host_.measure_mean_gradient(estimate);
 
   wire::MeasuredNorm own;
   if (node.is_leader()) {
-    GOSSAMER_TRY_ASSIGN(const double measured, wait_for_other_peers(estimate));
+    GOSSAMER_TRY_ASSIGN(const double measured, host_.measure_mean_gradient(estimate));
     own.set_squared_norm(measured);
   }
   GOSSAMER_TRY_ASSIGN(const std::string bytes, node.from_leader(own.SerializeAsString()));
@@ -215,29 +202,6 @@ Result<double> CombinedBatch::measure_spike(double estimate) {
         "local rank 0 did not send the gradient's norm; all processes of a sharded node must clip together");
   }
   return shared->squared_norm();
-}
-
-Result<double> CombinedBatch::wait_for_other_peers(double estimate) {
-  const WorkerEnv& environment = worker_.environment();
-  if (worker_.session().admission().in_dry_run()) return estimate;
-  // With too few members, the others may have stopped before this step.
-  if (worker_.member_count() < environment.config.membership.min_peers) return estimate;
-
-  NormExchange::Outcome outcome;
-  const auto wait = [&]() -> Result<> {
-    const Duration timeout = kSpikeTimeoutStalls * environment.config.timeouts.stall;
-    GOSSAMER_TRY_ASSIGN(outcome, worker_.norm_exchange().wait(environment.clock, timeout));
-    return {};
-  };
-  GOSSAMER_TRY(worker_.wait_within_step(wait));
-  if (!outcome.timed_out.empty()) {
-    environment.log.warn(
-        "step {}: clipping without the gradient of peer {}, so this run may not be reproducible\n"
-        "clip on all peers before any collective of the script, or raise timeouts.stall if a peer is "
-        "only slow",
-        worker_.steps() + 1, fmt::join(outcome.timed_out, ", "));
-  }
-  return outcome.squared_norm.value_or(estimate);
 }
 
 std::vector<std::pair<double, double>> CombinedBatch::clipped_norms(
@@ -252,10 +216,9 @@ std::vector<std::pair<double, double>> CombinedBatch::clipped_norms(
 }
 
 Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool evaluating) {
-  const WorkerEnv& environment = worker_.environment();
   const std::string series = series_of_calls("mean/" + name, evaluating);
   const std::uint32_t number = statistics_.count_call(series);
-  if (number > 1 && !evaluating && worker_.balanced())
+  if (number > 1 && !evaluating && host_.balanced())
     return fail(Errc::invalid_argument,
                 fmt::format("with balance, the peers have different numbers of micro-batches, so the mean of "
                             "'{}' can be estimated only once per step; pass the sum over the step's "
@@ -266,9 +229,9 @@ Result<StatisticCall> CombinedBatch::begin_mean(const std::string& name, bool ev
   call.observation.name = name_of_call(series, number);
   call.observation.subset = evaluating ? 0 : tag_of_shares();
   // A member that joins an elastic run would miss the all-reduce.
-  call.is_exact = is_exact() && !environment.elastic();
-  if (!environment.node.is_leader()) return call;
-  call.needs_value = in_exact_start() || !call.is_exact;
+  call.is_exact = is_exact() && host_.config().membership.mode == MembershipMode::fixed;
+  if (!host_.node().is_leader()) return call;
+  call.needs_value = host_.in_exact_start() || !call.is_exact;
 
   // A step has more calls than usual if it has more micro-batches. Until a call has a history of its own, it
   // uses that of the call before it.
@@ -290,6 +253,6 @@ void CombinedBatch::observe(const StatisticCall& call, HostValues values) {
   statistics_.add_statistic(std::move(observation));
 }
 
-Result<> CombinedBatch::enter_barrier() { return worker_.norm_exchange().enter_barrier(); }
+Result<> CombinedBatch::enter_barrier() { return host_.enter_barrier(); }
 
 }  // namespace gossamer

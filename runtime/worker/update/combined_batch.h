@@ -32,10 +32,9 @@
 
 #include "gossip/update/update_statistics.h"
 #include "kernels/device/clipping_kernels.h"
+#include "runtime/worker/update/update_host.h"
 
 namespace gossamer {
-
-class Worker;
 
 // One request for a statistic of the combined batch. It tells the front end how to obtain the result.
 struct StatisticCall {
@@ -81,7 +80,7 @@ struct ClippingOptions {
 class CombinedBatch {
  public:
   // The references must outlive this object.
-  CombinedBatch(Worker& worker, UpdateStatistics& statistics, ClippingOptions options);
+  CombinedBatch(UpdateHost& host, UpdateStatistics& statistics, ClippingOptions options);
 
   // Whether this step must clip after ExchangeSession::gradient(), because that call averages the gradients.
   // Otherwise it must clip before, because an algorithm that remembers gradients has to see the clipped ones.
@@ -123,16 +122,14 @@ class CombinedBatch {
   Result<> enter_barrier();
 
  private:
-  bool in_exact_start() const;
   bool keeps_norms() const;
   std::uint32_t tag_of_shares() const;
   double growth_of_share() const;
   double spike_allowance() const;
   Result<> offer(const std::string& name, std::span<const float> sketch);
   Result<double> measure_spike(double estimate);
-  Result<double> wait_for_other_peers(double estimate);
 
-  Worker& worker_;
+  UpdateHost& host_;
   UpdateStatistics& statistics_;
   const ClippingOptions options_;
   const bool algorithm_reduces_;  // clips_after_reduction() holds after the exact start too

@@ -7,11 +7,8 @@
 #include "gossip/algorithms.h"
 #include "runtime/config/check_run.h"
 #include "runtime/config/composition.h"
-#include "runtime/coordination/progress/balancer.h"
-#include "runtime/coordination/progress/job_progress.h"
-#include "runtime/coordination/statistics/async_all_reduce.h"
+#include "runtime/coordination/statistics/routes.h"
 #include "runtime/node/node_group.h"
-#include "runtime/worker/worker.h"
 
 namespace gossamer {
 namespace {
@@ -35,33 +32,29 @@ MomentSchedule make_moment_schedule(const ParameterTable& parameters, const Loca
 
 }  // namespace
 
-UpdateRule::UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
+UpdateRule::UpdateRule(UpdateHost& host, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
                        ClippingOptions clipping)
-    : worker_(worker),
+    : host_(host),
       statistics_(statistics),
-      parameters_(make_parameter_table(std::move(tensors), worker.environment().node)),
-      batch_(worker, statistics, std::move(clipping)),
-      moment_schedule_(make_moment_schedule(parameters_, worker.environment().node)) {}
-
-bool UpdateRule::in_exact_start() const { return worker_.session().exact_steps().in_exact_start(); }
+      parameters_(make_parameter_table(std::move(tensors), host.node())),
+      batch_(host, statistics, std::move(clipping)),
+      moment_schedule_(make_moment_schedule(parameters_, host.node())) {}
 
 std::optional<double> UpdateRule::fixed_lr_scale() const {
-  const double setting = worker_.environment().config.trainer.optimizer.lr_scale;
+  const double setting = host_.config().trainer.optimizer.lr_scale;
   if (setting > 0) return setting;
   return std::nullopt;
 }
 
 double UpdateRule::nominal_lr_scale() const {
   if (const std::optional<double> fixed = fixed_lr_scale()) return *fixed;
-  return max_lr_scale(worker_.environment().config, worker_.member_count());
+  return max_lr_scale(host_.config(), host_.member_count());
 }
 
-bool UpdateRule::weighs_updates() const {
-  return worker_.balanced() && !worker_.session().exchanges_gradients();
-}
+bool UpdateRule::weighs_updates() const { return host_.balanced() && !host_.exchanges_gradients(); }
 
 double UpdateRule::gradient_weight() const {
-  return weighs_updates() ? worker_.progress().balancer().weight() : 1;
+  return weighs_updates() ? host_.shares().at(host_.steps()).weight_of(host_.rank()) : 1;
 }
 
 // This also runs without `balance`, because a later job may begin or cease to use that.
@@ -70,22 +63,32 @@ double UpdateRule::share_factor(const ScaledUpdate& update) {
   if (update.normalization.second_moment == 0) return std::sqrt(weight);  // it divides by the current size
 
   MomentWeight& remembered = statistics_.lr_scale().moment_weight();
-  if (worker_.optimizer_average_due()) remembered.reset_to_mean();  // the previous step has ended with that
-  const double power = update.is_averaged ? 1 / static_cast<double>(worker_.member_count()) : 1;
-  remembered.add(worker_.steps() + 1, weight, power, update.multipliers.second_moment);
+  if (host_.optimizer_average_due()) remembered.reset_to_mean();  // the previous step has ended with that
+  const double power = update.is_averaged ? 1 / static_cast<double>(host_.member_count()) : 1;
+  remembered.add(host_.steps() + 1, weight, power, update.multipliers.second_moment);
   if (shares_moments(update) && statistics_.lr_scale().shadow().is_skewed()) remembered.reset_to_mean();
   return remembered.factor();
 }
 
 // Whether the second moments of this update are shared if the shards are skewed.
 bool UpdateRule::shares_moments(const ScaledUpdate& update) const {
-  const bool is_configured = worker_.environment().config.mixing.optimizer_state_every > 0;
-  return update.replaces_beta2() && !is_configured && samples_are_aligned(worker_.session());
+  const bool is_configured = host_.config().mixing.optimizer_state_every > 0;
+  return update.replaces_beta2() && !is_configured && has_aligned_samples(host_.schedule());
 }
 
 bool UpdateRule::measures_multipliers() const { return !fixed_lr_scale() && nominal_lr_scale() > 1; }
 
-bool UpdateRule::measures_local_gradients() const { return measures_multipliers() && !in_exact_start(); }
+bool UpdateRule::measures_local_gradients() const {
+  return measures_multipliers() && !host_.in_exact_start();
+}
+
+// This follows from the step, so it also holds for a job that resumes and for a peer that joins.
+std::optional<std::uint64_t> UpdateRule::steps_since_warm_up() const {
+  const ExchangeOptions& options = host_.planned_options();
+  const std::uint64_t warm_up = options.synchronization.exact_steps;
+  if (!options.tuned || options.keeps_first_rule || warm_up == 0) return std::nullopt;
+  return host_.steps() - std::min(host_.steps(), warm_up);
+}
 
 ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys,
                                const Normalization& normalization) {
@@ -95,14 +98,14 @@ ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<s
                       .normalization = normalization,
                       .multipliers = {.second_moment = normalization.second_moment},
                       .needs_samples = measures_multipliers(),
-                      .is_averaged = in_exact_start()};
+                      .is_averaged = host_.in_exact_start()};
   // An averaged gradient needs no multiplier. Its samples only give the shadow the optimizer's history.
   if (!update.is_averaged) {
     if (update.needs_samples) {
       const ShadowOptimizer& shadow = statistics_.lr_scale().shadow();
       update.multipliers =
-          shadow.multipliers(update.keys, normalization, worker_.member_count(), statistics_.update_delay(),
-                             statistics_.spike_share(update.tensors));
+          shadow.multipliers(update.keys, normalization, host_.member_count(), statistics_.update_delay(),
+                             statistics_.spike_share(update.tensors), steps_since_warm_up());
     } else {
       update.multipliers.lr_scale = fixed_lr_scale().value_or(1);
     }
@@ -141,15 +144,15 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
   if (!estimator.shadow().is_skewed()) return MomentWork();
 
   GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
-  const SynchronizationOptions schedule = worker_.session().schedule();
-  const std::uint64_t step = worker_.steps() + 1;
-  if (!std::exchange(has_announced_sharing_, true) && reports_for_run()) {
-    worker_.environment().log.info(
+  const SynchronizationOptions schedule = host_.schedule();
+  const std::uint64_t step = host_.steps() + 1;
+  if (!std::exchange(has_announced_sharing_, true) && host_.reports_for_run()) {
+    host_.log().info(
         "the peers' updates have agreed poorly with DDP's, as with skewed shards\n"
         "from step {} on, they share Adam's second moments every {} steps, in the background",
         step, period * schedule.local_steps);
     if (schedule.fragments > 1 && schedule.local_steps == 1)
-      worker_.environment().log.warn(
+      host_.log().warn(
           "the peers' shards seem to be skewed, and {} fragments then cost far more quality than with "
           "shuffled data\n"
           "give every peer a random sample of all data, or lower `synchronization.fragments`, which "
@@ -163,14 +166,14 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
 // It depends on the size of the run, and not on its current members, whom the peers may count differently.
 Result<std::uint64_t> UpdateRule::moment_period() {
   if (!payload_bytes_) {
-    GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(worker_.environment().config));
+    GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(host_.config()));
     Layout layout;
     for (const ParameterTensor& tensor : parameters_.tensors())
       if (tensor.size() > 0) layout.add(std::to_string(tensor.offset), tensor.shape);
     payload_bytes_ = static_cast<double>(codec->capacity(layout));
   }
-  const SynchronizationOptions schedule = worker_.session().schedule();
-  return moment_schedule_.period(worker_.environment().config.topology.regular_peers(),
+  const SynchronizationOptions schedule = host_.schedule();
+  return moment_schedule_.period(host_.config().topology.regular_peers(),
                                  *payload_bytes_ / schedule.fragments, schedule.local_steps);
 }
 
@@ -178,29 +181,29 @@ void UpdateRule::observe_moments(const MomentWork& work, const HostValues& resul
   statistics_.lr_scale().moments().observe(work, results);
 }
 
-bool UpdateRule::sees_update() const { return worker_.session().sees_update(); }
+bool UpdateRule::sees_update() const { return host_.sees_update(); }
 
-std::uint32_t UpdateRule::fragments() const { return worker_.session().fragments_in_step(); }
+std::uint32_t UpdateRule::fragments() const { return host_.fragments_in_step(); }
 
 Result<> UpdateRule::begin_update(std::span<const ParameterGroup> groups) {
   if (!sees_update()) return {};
-  const Vector slice = worker_.model_slice();
-  const std::vector<MomentumRange> lookahead = parameters_.momentum_ranges(groups, fragments());
-  return worker_.wait_within_step([&] { return worker_.session().begin_update(slice, lookahead); });
+  return host_.begin_update(parameters_.momentum_ranges(groups, fragments()));
 }
 
 Result<> UpdateRule::end_update(std::span<const ParameterGroup> groups,
                                 std::span<const ScaledUpdate> scaled) {
-  if (worker_.step_has_failed() || !sees_update()) return {};
+  if (!sees_update()) return {};
   std::vector<TensorUpdate> updates = parameters_.tensor_updates(groups, scaled, fragments());
-  // These steps gossip only if the exact start is shorter than usual.
-  for (TensorUpdate& update : updates) update.is_early = worker_.steps() < kTunedExactSteps;
-  return worker_.session().end_update(worker_.model_slice(), updates);
-}
-
-bool UpdateRule::reports_for_run() const {
-  const Group& group = worker_.session().group();
-  return worker_.environment().node.is_leader() && group.rank() == group.aggregator();
+  // SGD is linear, so the mean of a blocking step's updates is DDP's update. Each peer would damp its own in
+  // another way, which would let the differences between the peers disturb that mean.
+  const bool matches_ddp = waits_for_tuned_hops(host_.planned_options()) &&
+                           std::ranges::none_of(groups, &ParameterGroup::adaptive);
+  for (TensorUpdate& update : updates) {
+    if (matches_ddp) update.columns = 0;
+    // These steps gossip only if the exact start is shorter than usual.
+    update.is_early = host_.steps() < kTunedExactSteps;
+  }
+  return host_.end_update(updates);
 }
 
 std::optional<UpdateReport> UpdateRule::report() {
@@ -209,15 +212,15 @@ std::optional<UpdateReport> UpdateRule::report() {
   UpdateReport result{.lr_scale = *largest_lr_scale_, .agreement = shadow.agreement()};
   largest_lr_scale_.reset();
 
-  worker_.log("lr_scale", result.lr_scale);
-  if (result.agreement) worker_.log("agreement", *result.agreement);
-  if (!reports_for_run()) return result;
+  host_.log_metric("lr_scale", result.lr_scale);
+  if (result.agreement) host_.log_metric("agreement", *result.agreement);
+  if (!host_.reports_for_run()) return result;
   result.warning = shadow.take_spike_warning();
   if (result.warning) return result;
   if (const std::optional<std::string> finding = shadow.take_agreement_warning(can_share_moments_)) {
-    const RunConfig& config = worker_.environment().config;
+    const RunConfig& config = host_.config();
     std::vector<Remedy> candidates;
-    if (config.mixing.optimizer_state_every == 0 && samples_are_aligned(worker_.session()))
+    if (config.mixing.optimizer_state_every == 0 && has_aligned_samples(host_.schedule()))
       candidates.push_back(set_key("mixing.optimizer_state_every", "10"));
     candidates.push_back(set_key("algorithm", "all-reduce"));
     result.warning =

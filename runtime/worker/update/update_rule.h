@@ -63,8 +63,6 @@
 
 namespace gossamer {
 
-class Worker;
-
 // The values that the caller has read for one update of an adaptive optimizer. The "samples" of a tensor are
 // its elements at ParameterTable::sample_positions().
 // With SampleArrival::next_step, a GPU may still be writing the values when observe() is called. They are not
@@ -101,10 +99,10 @@ struct UpdateReport {
 class UpdateRule {
  public:
   // `tensors` describes all parameters that this process holds. The other methods identify a tensor by its
-  // index in this list. `worker` and `statistics` must outlive this object.
-  // REQUIRES: `statistics` is the worker's TrainingState::update_statistics().
+  // index in this list. `host` and `statistics` must outlive this object.
+  // REQUIRES: `statistics` is what the host's run exchanges (TrainingState::update_statistics()).
   // REQUIRES: `tensors` is not empty, and its entries are disjoint and sorted by offset.
-  UpdateRule(Worker& worker, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
+  UpdateRule(UpdateHost& host, UpdateStatistics& statistics, std::vector<ParameterTensor> tensors,
              ClippingOptions clipping = {});
 
   const ParameterTable& parameters() const { return parameters_; }
@@ -203,14 +201,13 @@ class UpdateRule {
   std::optional<UpdateReport> report();
 
  private:
-  bool in_exact_start() const;
   bool measures_multipliers() const;
+  std::optional<std::uint64_t> steps_since_warm_up() const;
   bool shares_moments(const ScaledUpdate& update) const;
   double share_factor(const ScaledUpdate& update);
-  bool reports_for_run() const;
   Result<std::uint64_t> moment_period();
 
-  Worker& worker_;
+  UpdateHost& host_;
   UpdateStatistics& statistics_;
   ParameterTable parameters_;
   CombinedBatch batch_;

@@ -7,7 +7,6 @@
 
 #include "kernels/convert.h"
 #include "kernels/vector.h"
-#include "runtime/worker/worker.h"
 
 namespace gossamer {
 namespace {
@@ -39,24 +38,33 @@ void multiply_gradient(Stream& stream, float factor, VectorView gradient) {
 
 }  // namespace
 
-VectorUpdate::VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout,
+VectorUpdate::VectorUpdate(UpdateHost& host, UpdateStatistics& statistics, const Layout& layout,
                            ClippingOptions clipping)
     : statistics_(statistics),
-      log_(worker.environment().log),
-      rule_(worker, statistics, parameters_of_layout(layout), std::move(clipping)),
+      log_(host.log()),
+      rule_(host, statistics, parameters_of_layout(layout), std::move(clipping)),
       all_tensors_(layout.tensors().size()) {
   std::iota(all_tensors_.begin(), all_tensors_.end(), 0u);
+  for (const std::uint32_t index : all_tensors_) {
+    const SamplePositions& positions = rule_.parameters().sample_positions()[index];
+    const std::size_t first = rule_.parameters().tensors()[index].offset + positions.first;
+    for (std::size_t i = 0; i < positions.count; ++i) sample_offsets_.push_back(first + i * positions.stride);
+  }
 }
 
 Result<double> VectorUpdate::clip(Stream& stream, VectorView gradient, double max_norm) {
-  const ClippingCall call = rule_.batch().begin_clipping(all_tensors_, max_norm);
   GOSSAMER_TRY_ASSIGN(const HostValues measured, sketch(stream, gradient));
+  return clip(stream, gradient, measured, max_norm);
+}
+
+Result<double> VectorUpdate::clip(Stream& stream, VectorView gradient, const HostValues& measured,
+                                  double max_norm) {
+  const ClippingCall call = rule_.batch().begin_clipping(all_tensors_, max_norm);
   GOSSAMER_TRY_ASSIGN(const Clipping clipping, rule_.batch().clip(call, all_tensors_, measured));
   if (clipping.factor != 1) multiply_gradient(stream, static_cast<float>(clipping.factor), gradient);
   return clipping.norm;
 }
 
-// Returns the squared norm of the gradient, followed by its sketch.
 Result<HostValues> VectorUpdate::sketch(Stream& stream, VectorView gradient) {
   // One part per tensor, so that the rounding does not depend on whether the tensors are adjacent in memory.
   std::vector<device::GradientPart> parts;
@@ -94,18 +102,20 @@ Result<> VectorUpdate::observe(Stream& stream, VectorView gradient) {
 }
 
 std::vector<float> VectorUpdate::read_samples(Stream& stream, VectorView vector) {
+  if (stream.kind() == MemoryKind::host && vector.is_flat()) {
+    const std::span<const float> all = vector.flat();
+    std::vector<float> values;
+    values.reserve(sample_offsets_.size());
+    for (const std::size_t offset : sample_offsets_) values.push_back(all[offset]);
+    return values;
+  }
   // A view with one segment per sampled element lets read_view() gather them.
   std::vector<VectorSegment> elements;
   const auto append = [&elements](VectorSegment element) {
     element.offset = elements.size();
     elements.push_back(element);
   };
-  for (const std::uint32_t index : all_tensors_) {
-    const SamplePositions& positions = rule_.parameters().sample_positions()[index];
-    const std::size_t first = rule_.parameters().tensors()[index].offset + positions.first;
-    for (std::size_t i = 0; i < positions.count; ++i)
-      vector.subspan(first + i * positions.stride, 1).for_each_segment(append);
-  }
+  for (const std::size_t offset : sample_offsets_) vector.subspan(offset, 1).for_each_segment(append);
   if (sample_.size() != elements.size()) sample_ = Buffer<float>(&stream, elements.size());
   if (!elements.empty()) read_view(stream, VectorView(elements), sample_.span());
 

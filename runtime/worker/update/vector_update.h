@@ -32,7 +32,7 @@ namespace gossamer {
 class VectorUpdate {
  public:
   // `layout` is that of the whole model. See UpdateRule for the other arguments.
-  VectorUpdate(Worker& worker, UpdateStatistics& statistics, const Layout& layout,
+  VectorUpdate(UpdateHost& host, UpdateStatistics& statistics, const Layout& layout,
                ClippingOptions clipping = {});
 
   UpdateRule& rule() { return rule_; }
@@ -40,6 +40,10 @@ class VectorUpdate {
   // Clips the gradient in place, and returns the norm of the peers' mean gradient.
   // CombinedBatch::clips_after_reduction() says when to call it.
   Result<double> clip(Stream& stream, VectorView gradient, double max_norm);
+  // The two halves of that, for a caller that runs several peers. One with a spike needs the sketches of the
+  // others. A sketch begins with the squared norm of its gradient.
+  Result<HostValues> sketch(Stream& stream, VectorView gradient);
+  Result<double> clip(Stream& stream, VectorView gradient, const HostValues& measured, double max_norm);
 
   // Returns the optimizer's settings for this step. Call it at most once per step.
   Multipliers scale(const Normalization& normalization);
@@ -60,7 +64,6 @@ class VectorUpdate {
   void report();
 
  private:
-  Result<HostValues> sketch(Stream& stream, VectorView gradient);
   std::vector<float> read_samples(Stream& stream, VectorView vector);
   bool normalizes_momentum() const;
 
@@ -68,6 +71,7 @@ class VectorUpdate {
   Log& log_;
   UpdateRule rule_;
   std::vector<std::uint32_t> all_tensors_;
+  std::vector<std::size_t> sample_offsets_;  // in the model
 
   // Scratch space in the stream's memory.
   Buffer<device::GradientPart> parts_;

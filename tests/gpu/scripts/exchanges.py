@@ -24,6 +24,7 @@ import gossamer
 
 ALGORITHMS = {
     "the default": DEFAULT,
+    "delayed hops": DEFAULT | {"overlap": "delayed"},
     "D-PSGD": {"algorithm": "d-psgd", "topology": "ring"},
     "CHOCO-SGD": CHOCO,
     "AD-PSGD": {"algorithm": "ad-psgd", "topology": "ring"},

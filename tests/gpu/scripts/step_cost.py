@@ -26,7 +26,7 @@ import gpt  # noqa: E402
 # The vocabulary, the width, the layers, the GB of GPU memory for two peers, and the timed steps.
 SIZES = {"124M": (50304, 768, 12, 24, 30), "1B": (50304, 2048, 18, 78, 8), "small": (32, 8, 1, 0, 2)}
 CONTEXT, SEQUENCES = (4, 2) if SMALL else (1024, 16)
-METHODS = {"the default": DEFAULT} | {
+METHODS = {"the default": DEFAULT, "delayed hops": DEFAULT | {"overlap": "delayed"}} | {
     f"tuned {name}": {"algorithm": name, **TUNED} for name in ("d-psgd", "ad-psgd", "choco-sgd")
 }
 WARM_UP_STEPS = (

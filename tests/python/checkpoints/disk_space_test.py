@@ -121,7 +121,7 @@ def test_one_small_disk_ends_the_job(disk):
 
 def test_state_of_the_algorithm_counts_once_gossip_begins(disk):
     disk("shared", 2 * WITH_DEFAULT - 0.5)
-    results = launch(train, 2, "shared/saved", 1000, None, exact_steps=3)
+    results = launch(train, 2, "shared/saved", 1000, None, exact_steps=3, overlap="delayed")
     assert all(step == 4 and REFUSAL in error for step, error in results), results
 
 

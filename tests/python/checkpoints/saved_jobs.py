@@ -31,17 +31,18 @@ GENERATIONS = Path(__file__).with_suffix("")
 SHAPE = 16, 16
 BATCH_SIZE, STEPS_PER_EPOCH = 2, 12
 STOP_STEP = 41  # in the fourth epoch, and 16 steps after the all-reduce warm-up
-PEERS = {"eight-peers": 8, "two-loops": 2}
+PEERS = {"eight-peers": 8, "two-loops": 2, "no-overlap": 6, "d-psgd": 9}
+SETTINGS = {"no-overlap": {"overlap": "none"}, "d-psgd": {"algorithm": "d-psgd", "preset": "tuned"}}
 
 
 class Job:
     """The default with Adam and clipping. `record` describes the first step of this process, and the end."""
 
-    def __init__(self, stops):
+    def __init__(self, stops, **settings):
         self.model = nn.ParameterDict({"weight": torch.zeros(SHAPE)})
         self.weight = self.model["weight"]
         self.optimizer = PortableAdam([self.weight], lr=2**-8)
-        self.gossip = gossamer.join(self.model, self.optimizer, out="job")
+        self.gossip = gossamer.join(self.model, self.optimizer, out="job", **settings)
         torch.manual_seed(self.gossip.rank)
         data = range(BATCH_SIZE * STEPS_PER_EPOCH * self.gossip.world_size)
         sampler = DistributedSampler(data, self.gossip.world_size, self.gossip.rank)
@@ -72,7 +73,7 @@ class Job:
             self.gossip.request_stop()
 
 
-def train_eight_peers(job):
+def train_one_loop(job):
     for _, batches in job.gossip.epochs(job.loader, 5):
         for batch in batches:
             job.step(batch)
@@ -100,9 +101,9 @@ def train_two_loops(job):
 
 def train(case, stops):
     """Runs in the working directory, where it stops in the fourth epoch, or continues to the end."""
-    job = Job(stops)
+    job = Job(stops, **SETTINGS.get(case, {}))
     with contextlib.suppress(SystemExit), job.gossip:
-        {"eight-peers": train_eight_peers, "two-loops": train_two_loops}[case](job)
+        (train_two_loops if case == "two-loops" else train_one_loop)(job)
         job.record["local"] = job.weight[::4, 0].tolist()
     job.record["final"] = job.weight[::4, 0].tolist()
     return job.record

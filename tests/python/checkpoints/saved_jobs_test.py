@@ -8,9 +8,10 @@ from saved_jobs import GENERATIONS, PEERS, STOP_STEP, resume
 WEIGHTS = "local", "final", "ema"
 
 
-def test_every_generation_has_every_case():
-    for generation in GENERATIONS.iterdir():
-        assert {path.name for path in generation.iterdir()} == PEERS.keys()
+def test_every_generation_has_all_its_cases():
+    saved = {each.name: {path.name for path in each.iterdir()} for each in GENERATIONS.iterdir()}
+    assert saved == {"37fc4b21": {"eight-peers", "two-loops"}, "f7ef750c": {"no-overlap", "d-psgd"}}
+    assert set().union(*saved.values()) == PEERS.keys()
 
 
 @pytest.mark.parametrize(

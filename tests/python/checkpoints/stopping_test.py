@@ -92,6 +92,7 @@ for step in session.steps(100):
 """
     read_end, write_end = os.openpty() if output == "terminal" else os.pipe()
     command = ["gossamer", "run", "--peers=1", "--out=out", "--", sys.executable, "-c", script]
+    command = ["env", "--default-signal=HUP", *command]  # the tests may run under nohup
     with subprocess.Popen(command, stdout=write_end, stderr=None if output == "stdout" else write_end) as job:
         os.close(write_end)
         with open(read_end) as reader:

@@ -64,8 +64,8 @@ OPTIMIZERS = {
 
 @pytest.mark.parametrize(
     ("name", "settings"),
-    [("AdamW", {}), ("AdamW", {"overlap": "none"}), pytest.param("RMSprop", {}, marks=pytest.mark.long)],
-    ids=["default", "blocking", "RMSprop"],
+    [("AdamW", {}), ("AdamW", {"overlap": "delayed"}), pytest.param("RMSprop", {}, marks=pytest.mark.long)],
+    ids=["default", "delayed", "RMSprop"],
 )
 def test_compiled_optimizer_stays_compiled_and_gets_the_multipliers(name, settings):
     steps, spike = 24, 15

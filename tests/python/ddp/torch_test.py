@@ -849,7 +849,9 @@ def test_optimizers_inside_backward():
 
     def run():
         # Such updates cannot be damped, so the default only mixes.
-        assert_identical(fit(True, "auto", exact_steps=0), fit(False, "one-bit-gossip", overlap="delayed"))
+        for overlap in "none", "delayed":
+            mixed = fit(False, "one-bit-gossip", overlap=overlap)
+            assert_identical(fit(True, "auto", exact_steps=0, overlap=overlap), mixed)
         fit(True, "auto")
 
     with raises("optimizer.step() runs during backward()", "exact_steps=0"):

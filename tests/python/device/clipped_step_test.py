@@ -58,7 +58,7 @@ def test_no_step_waits_for_its_own_kernels_even_for_a_spike(sharded):
     def stalled(step):
         return fake_gpus.stalled() if step >= STEADY else contextlib.nullcontext()
 
-    on_nodes(lambda node: train(10, stalled, node, sharded, spike=7))
+    on_nodes(lambda node: train(10, stalled, node, sharded, spike=7, overlap="delayed"))
 
 
 def test_spike_is_settled_as_on_a_cpu():

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.gpu, pytest.mark.skipif(not FAKE_GPUS, reason="needs t
 fake_gpus = sys.modules.get("fake_gpus")
 
 
-def cost_of_a_step(size, tensors, dtype, runs_kernels):
+def cost_of_a_step(size, tensors, dtype, overlap, runs_kernels):
     """Returns the runtime's launches and copies, and its bytes per parameter, with three hops."""
 
     def run():
@@ -26,7 +26,7 @@ def cost_of_a_step(size, tensors, dtype, runs_kernels):
         optimizer = torch.optim.SGD(model.parameters(), 0.01, momentum=0.9)
         gradient, totals = torch.randn(rows, 256, dtype=dtype).cuda(), []
         settings = {"exact_steps": 0, "out": None, "report": {"interval_steps": 100}, "transport": "tcp"}
-        with gossamer.join(model, optimizer, node_group=False, **settings) as gossip:
+        with gossamer.join(model, optimizer, node_group=False, overlap=overlap, **settings) as gossip:
             for _ in range(6):
                 for parameter in model:
                     parameter.grad = gradient
@@ -45,19 +45,31 @@ def cost_of_a_step(size, tensors, dtype, runs_kernels):
     return launch(run, 8)[0]
 
 
-@pytest.mark.long
+# A blocking step moves so many times the size of a weight: 2 for the copy, 1 for the check of the update,
+# 1 for each hop and 2 for the last pass. It does not damp SGD, which would take 5.
+# The references add 2 + 4 + 6 and 3 x 4 bytes.
 @pytest.mark.parametrize(
-    "dtype, passes", [pytest.param(torch.float32, 92, marks=pytest.mark.long), (torch.bfloat16, 58)], ids=str
+    "dtype, overlap, passes",
+    [
+        pytest.param(torch.float32, "delayed", 92, marks=pytest.mark.long),
+        pytest.param(torch.bfloat16, "delayed", 58, marks=pytest.mark.long),
+        pytest.param(torch.float32, "none", 8 * 4 + 24, marks=pytest.mark.long),
+        (torch.bfloat16, "none", 8 * 2 + 24),
+    ],
+    ids=str,
 )
-def test_memory_traffic_is_that_of_the_documented_passes(dtype, passes):
-    _, traffic = cost_of_a_step(2**15, 1, dtype, runs_kernels=True)
+def test_memory_traffic_is_that_of_the_documented_passes(dtype, overlap, passes):
+    _, traffic = cost_of_a_step(2**15, 1, dtype, overlap, runs_kernels=True)
     assert passes < traffic < passes + 5.5  # the payloads and tables
 
 
 @pytest.mark.long
-def test_launches_and_copies_are_few_for_any_number_of_tensors():
+@pytest.mark.parametrize("overlap", ["none", "delayed"])
+def test_launches_and_copies_are_few_for_any_number_of_tensors(overlap):
     size = 3 * 2**20  # has as many chunks as 25M parameters
-    few, many = (cost_of_a_step(size, tensors, torch.bfloat16, runs_kernels=False)[0] for tensors in (3, 384))
+    few, many = (
+        cost_of_a_step(size, tensors, torch.bfloat16, overlap, runs_kernels=False)[0] for tensors in (3, 384)
+    )
     assert few == many <= 75
 
 

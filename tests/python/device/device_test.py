@@ -324,6 +324,8 @@ def test_node_group_connects_no_gpus_of_other_nodes():
     def run():
         total = torch.tensor(float(rank()), device="cuda")
         dist.all_reduce(total, group=gossamer.node_group(2))
+        # NCCL connects a group through the store of rank 0, so that process must wait here for the others.
+        gossamer.node_group(2)
         return total.item()
 
     assert launch(run, 6) == [1, 1, 5, 5, 9, 9]
@@ -552,11 +554,11 @@ def test_ctrl_c_interrupts_backward(tmp_path):
 @pytest.mark.parametrize(
     ("peers", "settings"),
     [
-        scenario("default", 2),
-        scenario("bf16", 2, dtype=torch.bfloat16, long=True),
+        scenario("delayed", 2, overlap="delayed"),
+        scenario("bf16", 2, dtype=torch.bfloat16, overlap="delayed", long=True),
         scenario("diloco", 2, algorithm="diloco", synchronization={"local_steps": 100}, long=True),
-        scenario("node", 4, node=2),
-        scenario("elastic-node", 4, node=2, membership="elastic", long=True),
+        scenario("node", 4, node=2, overlap="delayed"),
+        scenario("elastic-node", 4, node=2, membership="elastic", overlap="delayed", long=True),
     ],
 )
 def test_step_does_not_wait_for_its_kernels(tmp_path, peers, settings):
@@ -648,7 +650,7 @@ def test_step_benchmark_prints_every_method(monkeypatch, capsys):
     benchmark["main"]()  # its status depends on the times
     lines = capsys.readouterr().out.splitlines()
     rows = [line.strip("| ").split(" | ") for line in lines if line.startswith("| ")]
-    assert [row[0] for row in rows] == ["Method", "DDP", "Default", "Exact start"]
+    assert [row[0] for row in rows] == ["Method", "DDP", "Delayed", "Exact start"]
     assert rows[1][2] == "1.00" and all(float(row[2]) > 0 for row in rows[1:])
 
 

@@ -28,8 +28,8 @@ def model_on_gpu_of(models):
 @pytest.mark.parametrize(
     ("models", "algorithm", "fragments"),
     [
-        (1.5, None, ["an allocation failed", "the exchange needs about", "overlap: none ("]),
-        (3.4, None, ["has no room for 50.3 MB of gradients", "overlap: none ("]),
+        (1.5, None, ["an allocation failed", "the exchange needs about", "without the tuned preset"]),
+        (3.4, None, ["has no room for 50.3 MB of gradients", "without the tuned preset"]),
         (1.5, "choco-sgd", ["has no room for a float32 copy of the model (50.3 MB)", "use the default"]),
     ],
 )
@@ -42,7 +42,9 @@ def test_join_names_settings_that_need_less(models, algorithm, fragments):
     launch(run, 2)
 
 
-@pytest.mark.parametrize("settings", [{"overlap": "none"}, {"algorithm": "d-psgd"}, {"check_memory": False}])
+@pytest.mark.parametrize(
+    "settings", [{"algorithm": "one-bit-gossip"}, {"algorithm": "d-psgd"}, {"check_memory": False}]
+)
 def test_those_settings_pass_the_check(settings):
     def run():
         model = model_on_gpu_of(3.4)
@@ -58,7 +60,7 @@ def test_state_of_adam_is_checked_before_its_first_update():
         wrapper = gossamer.GossipDataParallel(model, out=None, exact_steps=0)
         optimizer = adamw(model)
         wrapper(torch.ones(1, WIDTH, device="cuda")).sum().backward()
-        with raises("out of memory", "has no room for 101 MB of", "overlap: none ("):
+        with raises("out of memory", "has no room for 101 MB of", "without the tuned preset"):
             optimizer.step()
         assert not optimizer.state
 

@@ -20,7 +20,12 @@ def test_wait_for_the_steps_own_kernels_is_found(sharded):
     def run():
         clip = gossamer.Gossip.clip_grad_norm_
         gossamer.Gossip.clip_grad_norm_ = lambda *arguments: (clip(*arguments), torch.cuda.synchronize())
-        settings = {"exact_steps": 0, "out": None, "timeouts": {"stall": "10 min", "heartbeat": "10 min"}}
+        settings = {
+            "exact_steps": 0,
+            "overlap": "delayed",
+            "out": None,
+            "timeouts": {"stall": "10 min", "heartbeat": "10 min"},
+        }
         return runpy.run_path(str(BENCHMARK))["run_rank"](settings, sharded, tensors=2, steps=1)
 
     for host in launch(run, 4):

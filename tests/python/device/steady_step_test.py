@@ -41,7 +41,7 @@ class Matrices(nn.Module):
         return (torch.stack([part.weight for part in self.parts]) * noise).sum()
 
 
-def steps(node, layout, count, tensors=2, algorithm="auto", out=None):
+def steps(node, layout, count, tensors=2, algorithm="auto", out=None, **settings):
     """Yields the number of each step, and a function that takes it."""
     torch.manual_seed(0)
     size = 3 if layout == "misaligned" else 4  # such replicas stay in their own memory
@@ -49,7 +49,7 @@ def steps(node, layout, count, tensors=2, algorithm="auto", out=None):
     if layout == "FSDP2":
         fully_shard(model, mesh=dist.DeviceMesh.from_group(node, "cuda"))
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
-    settings = {"exact_steps": 0, "out": out, "report": {"interval_steps": 1000}, "node_group": node}
+    settings |= {"exact_steps": 0, "out": out, "report": {"interval_steps": 1000}, "node_group": node}
     settings |= {} if algorithm == "auto" else {"preset": "tuned"}
     with gossamer.join(model, optimizer, algorithm, **settings) as gossip:
         torch.manual_seed(1 + gossip.rank)
@@ -69,7 +69,7 @@ def steps(node, layout, count, tensors=2, algorithm="auto", out=None):
 @pytest.mark.parametrize("layout", ["replicas", "FSDP2"])
 def test_step_does_not_wait_for_its_kernels(layout):
     def run():
-        for number, step in steps(gossamer.node_group(2), layout, STEADY + 2):
+        for number, step in steps(gossamer.node_group(2), layout, STEADY + 2, overlap="delayed"):
             if number == STEADY:
                 with fake_gpus.stalled():
                     step()

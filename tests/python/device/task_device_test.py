@@ -93,3 +93,14 @@ def test_launches_do_not_grow_with_the_peers(fork_server):
     few, many = (fork_server.call(operations_of_each_pass, peers) for peers in (4, 32))
     assert len(many) == 3 and many[-1].total() > 10
     assert many == few
+
+
+def test_models_of_a_rule_must_fit_on_their_gpu():
+    def rule(peer, x):
+        for _ in peer.steps():
+            peer.report(x)
+
+    data = torch.zeros(100_000, dtype=torch.long), torch.zeros(100_000, dtype=torch.long)
+    task = gossamer.Task(nn.Embedding(1000, 1000).cuda(), nn.functional.cross_entropy, data, data)
+    with pytest.raises(gossamer.Error, match=r"needs at least 800 GB, which cuda:0 does not have"):
+        gossamer.simulate(task, 100_000, algorithm=rule, topology="ring", trainer={"batch_size": 1})

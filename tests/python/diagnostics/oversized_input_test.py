@@ -48,7 +48,7 @@ def set_limits():
         ("simulate mlp.yaml", "smaller model or fewer peers"),
         ("run config.yaml --peers 1 --set trainer.dimension=1000000000", "use a smaller model"),
         ("simulate config.yaml --peers 10000000", "at most 100000 peers"),
-        ("simulate config.yaml --peers 20000 --set algorithm=auto", "simulating 20000 peers needs"),
+        ("simulate config.yaml --peers 20000 --set algorithm=ad-psgd", "simulating 20000 peers needs"),
         ("simulate config.yaml --consensus --dimension 10000000000", "smaller dimension"),
         ("simulate config.yaml --consensus --rounds 10000000000", "--rounds"),
         ("simulate aliases.yaml", "too large after alias expansion"),

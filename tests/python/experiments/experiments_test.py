@@ -340,7 +340,7 @@ def test_numpy_sessions_evaluate_the_averaged_model():
         gossamer.simulate(run, 5, params={"evaluates": flag}, network=NETWORKS[0]) for flag in (False, True)
     )
     assert_same_training(measured, plain)
-    assert list(measured.curves.test_loss) == pytest.approx([2, 4, 6, 8])
+    assert list(measured.curves.test_loss[1:]) == pytest.approx([2, 4, 6, 8])
 
 
 @pytest.mark.parametrize(

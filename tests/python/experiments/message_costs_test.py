@@ -84,7 +84,8 @@ def test_point_includes_the_communication_before_it(call, algorithm, interval):
     results = gossamer.simulate(train, 2, network=NETWORK, report={"interval_steps": interval})
     points = results.curves.set_index("step")
     for step in 3, 6:
-        sent, seconds = numpy.mean([seen[step] for seen in results.values], axis=0)
+        sent = numpy.mean([seen[step][0] for seen in results.values])
+        seconds = max(seen[step][1] for seen in results.values)
         assert points.local_test_loss[step] == 1
         assert points.bytes_sent[step] == pytest.approx(sent, abs=100) and sent > 500 * step
         assert points.seconds[step] == pytest.approx(seconds, rel=0.01)
@@ -100,7 +101,7 @@ def test_point_of_a_session_includes_its_average():
             session.finish(model)
 
     curves = gossamer.simulate(train, 2).curves
-    assert list(curves.step) == [1, 2, 3] and (curves.bytes_sent >= 4000 * curves.step).all()
+    assert list(curves.step) == [0, 1, 2, 3] and (curves.bytes_sent >= 4000 * curves.step).all()
 
 
 @pytest.mark.parametrize(("algorithm", "every"), [("d-psgd", 2), ("d-psgd", None), ("ad-psgd", 2)])

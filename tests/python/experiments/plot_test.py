@@ -77,7 +77,8 @@ def test_failed_seed_suppresses_the_mean():
     ("value", "at", "expected", "marker"),
     [
         ("accuracy", {"bytes_sent": "1.5 kB"}, 0.7, ""),
-        ("accuracy", {"step": 5}, math.nan, "-"),  # before the first evaluation
+        ("accuracy", {"step": 5}, 0.3, ""),
+        ("perplexity", {"step": 5}, math.nan, "-"),  # before its first measurement
         ("seconds", {"step": 5}, 5, ""),
         ("accuracy", {"seconds": "1 min"}, 0.9, "*"),
         ("seconds", {"accuracy": "60 %"}, 12.5, ""),
@@ -131,7 +132,37 @@ def test_lines_are_means_with_the_range_of_the_seeds():
 
 def test_averages_seeds_at_equal_times():
     line = plot.lines(join(run(0.9, 1), run(0.9, 2, speed=2)), x="seconds").axes[0].lines[0]
-    assert line.get_xydata() == pytest.approx(numpy.array([[0, 0.1], [10, (0.5 + 0.9) / 2]]))
+    assert line.get_xydata() == pytest.approx(
+        numpy.array([[0, 0.1], [5, (0.3 + 0.5) / 2], [10, (0.5 + 0.9) / 2]])
+    )
+
+
+@pytest.mark.parametrize("yscale", ["linear", "log"])
+@pytest.mark.parametrize("xscale", ["linear", "log"])
+@pytest.mark.parametrize("x", ["seconds", "bytes_sent"])
+def test_lines_have_the_values_of_the_table(x, xscale, yscale):
+    """Time passes unevenly between the measurements, the traffic pauses, and the seeds differ in both."""
+    first = {
+        "step": [0, 1, 2, 3, 4, 5],
+        "seconds": [0, 1, 90, 100, 500, 1000],
+        "bytes_sent": [0, 1, 1, 50, 50, 1000],
+        "test_loss": [9, 8, math.nan, 2, 1, 0.01],
+        "final": [False] * 5 + [True],
+    }
+    second = first | {"seconds": [0, 1, 2, 30, 800, 1000], "bytes_sent": [0, 1, 9, 20, 20, 1000]}
+    rows = join(pandas.DataFrame({"seed": 1} | first), pandas.DataFrame({"seed": 2} | second))
+    [axes] = plot.lines(rows, "test_loss", x, xscale=xscale, yscale=yscale).axes
+    drawn = axes.transScale.transform(axes.lines[0].get_xydata())
+    for target in 3, 10, 35, 70, 300, 900:
+        expected = plot.table(rows, "test_loss", at={x: target}).values.iloc[0, 1]
+        position = axes.transScale.transform((target, 1))[0]
+        point = axes.transScale.inverted().transform((position, numpy.interp(position, *drawn.T)))
+        assert point[1] == pytest.approx(expected, rel=0.01)
+
+
+def test_line_has_a_gap_where_a_logarithmic_axis_omits_a_point():
+    [axes] = plot.lines(run(0.9).assign(consensus_distance=[1, 0, 1]), "consensus_distance", "step").axes
+    assert list(axes.lines[0].get_ydata()) == pytest.approx([1, math.nan, 1], nan_ok=True)
 
 
 def test_uses_log_scale_for_wide_ranges():

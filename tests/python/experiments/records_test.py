@@ -24,7 +24,7 @@ def simulate(topology="ring", **arguments):
 @pytest.mark.parametrize("network", [NETWORK, NETWORK | NEEDS_ENGINE], ids=["lockstep", "engine"])
 def test_staleness_counts_the_rounds_since_each_neighbour_sent(network):
     metrics = simulate("one-peer-hypercube", network=network).metrics
-    assert len(metrics) == PEERS * STEPS
+    assert len(metrics) == PEERS * (1 + STEPS)
     for row in metrics.itertuples():
         # In round r, a peer's partner differs from it in bit r mod 3.
         expected = {str(row.peer ^ (1 << (past % 3))): row.round - 1 - past for past in range(row.round)}
@@ -36,7 +36,7 @@ def test_staleness_on_a_random_graph_lists_only_the_latest_senders():
         simulate("random-matching", network=network).metrics for network in (NETWORK, NETWORK | NEEDS_ENGINE)
     )
     assert list(lockstep.staleness) == list(engine.staleness)
-    senders = lockstep.set_index(["step", "peer"]).staleness
+    senders = lockstep.query("step > 0").set_index(["step", "peer"]).staleness
     for (step, peer), staleness in senders.items():
         (partner,) = staleness
         assert senders[step, int(partner)] == {str(peer): 0}

@@ -34,6 +34,25 @@ def test_costs_equal_those_of_the_built_in_algorithm(rule, graph, network):
     assert_same_costs(run(task, rule, 7, 12, **settings), run(task, name, 7, 12, **settings))
 
 
+@pytest.mark.parametrize(
+    "inequality",
+    [
+        {"stragglers": [{"peer": 1, "factor": 3}]},
+        {"racks": [{"peers": "0-2", "uplink": "5 Mbit/s"}, {"peers": "3-6", "uplink": "20 Mbit/s"}]},
+        {"routed": False, "links": [{"from": 0, "to": 1, "bandwidth": "2 Mbit/s"}]},
+    ],
+    ids=["straggler", "racks", "links"],
+)
+@pytest.mark.parametrize("graph", ["irregular", "periodic"])
+def test_time_on_an_unequal_slow_network_equals_that_of_the_built_in_algorithm(graph, inequality):
+    task, settings = (
+        classifier(width=400),
+        {"topology": GRAPHS[graph], "network": NETWORKS["slow"] | inequality},
+    )
+    ours, theirs = (run(task, each, 7, 12, **settings) for each in (d_psgd, "d-psgd"))
+    assert_allclose(ours.peers.seconds, theirs.peers.seconds, rtol=1e-6)
+
+
 @pytest.mark.parametrize("codec", ["sign", "top-k", "threshold"])
 def test_compressed_costs_equal_those_of_the_built_in_algorithm(codec):
     task, settings = classifier(width=400), {"compression": codec, "network": NETWORKS["slow"]}
@@ -63,12 +82,6 @@ def costs_of(send, peers=4, **settings):
     return run(quadratic(peers), rule, steps=1, **settings).peers
 
 
-def change_in_place(peer, value):
-    compressed = peer.compress(value)
-    compressed[:10] += 1
-    peer.mix(compressed)
-
-
 @pytest.mark.parametrize("network", [{}, {"in_order": False}], ids=["lockstep", "engine"])
 @pytest.mark.parametrize(
     ("send", "vectors_sent", "compression"),
@@ -81,8 +94,6 @@ def change_in_place(peer, value):
         (lambda peer, value: peer.mix(peer.compress(value)), [2] * 4, None),
         (lambda peer, value: peer.mix(peer.compress(value), value), [3] * 4, "bf16"),
         (lambda peer, value: peer.fetch(peer.compress(value), ranks=2), [0, 0, 1.5, 0], "bf16"),
-        (lambda peer, value: peer.mix(2 * peer.compress(value)), [2] * 4, "bf16"),
-        (change_in_place, [2] * 4, "bf16"),
     ],
 )
 def test_messages_count_their_payloads(send, vectors_sent, compression, network):
@@ -103,7 +114,7 @@ def test_each_gradient_takes_the_compute_time(network):
         peer.gradient(x)
 
     results = run(quadratic(3), rule, steps=4, network={"compute": "1 s"} | network)
-    assert_allclose(results.curves.seconds, [1, 2, 4, 8], atol=0.01)
+    assert_allclose(results.curves.seconds, [0, 1, 2, 4, 8], atol=0.01)
 
 
 @pytest.mark.parametrize("network", [{}, pytest.param({"in_order": False}, marks=pytest.mark.long)])
@@ -115,7 +126,7 @@ def test_messages_that_depend_on_each_other_add_their_latencies(network):
                 peer.report(x)
 
         times = run(quadratic(8), rule, steps=6, network={"latency": "1 s"} | network).curves.seconds
-        return (times[4] - times[2]) / 2
+        return (times[5] - times[3]) / 2
 
     assert seconds_per_step(lambda peer, x: peer.mix(x, x)) == pytest.approx(1, rel=0.01)
     assert seconds_per_step(lambda peer, x: peer.mix(peer.mix(x))) == pytest.approx(2, rel=0.01)

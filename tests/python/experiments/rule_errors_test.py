@@ -183,7 +183,7 @@ def test_divergence_keeps_the_curves(way):
     ) as caught:
         run(quadratic(2), rule, **way)
     assert caught.value.results.runs.algorithm.item() == "rule"
-    assert list(caught.value.results.metrics.step.unique())[:3] == [1, 2, 3]
+    assert list(caught.value.results.metrics.step.unique())[:3] == [0, 1, 2]
 
 
 def test_loss_that_is_not_finite():

@@ -52,8 +52,8 @@ def test_an_undefined_metric_of_a_rule_is_not_replaced_by_an_earlier_value():
             peer.report(x, score=torch.where(peer.rank == step, math.nan, 10.0 * step + peer.rank))
 
     curves = run(quadratic(3), rule, steps=3).curves
-    assert curves.score.tolist() == [1.5, 11, 20.5]
-    assert curves.score_min.tolist() == [1, 10, 20]
+    assert curves.score[1:].tolist() == [1.5, 11, 20.5]
+    assert curves.score_min[1:].tolist() == [1, 10, 20]
 
 
 def test_a_metric_with_the_name_of_a_final_result_has_its_extremes_in_each_step():
@@ -61,7 +61,7 @@ def test_a_metric_with_the_name_of_a_final_result_has_its_extremes_in_each_step(
         for step in peer.steps():
             peer.report(x, distance=10.0 * step + peer.rank)
 
-    assert run(quadratic(3), rule, steps=3).curves.distance_max.tolist() == [2, 12, 22]
+    assert run(quadratic(3), rule, steps=3).curves.distance_max[1:].tolist() == [2, 12, 22]
 
 
 def test_an_undefined_metric_of_a_task_is_not_replaced_by_an_earlier_value():
@@ -79,7 +79,7 @@ def test_an_undefined_metric_of_a_task_is_not_replaced_by_an_earlier_value():
     task = dataclasses.replace(
         task, model=task.model.float(), train=shards, test=shards, metrics={"early": early}
     )
-    assert run(task, "d-psgd", steps=4).curves.early.tolist() == [50.5, 1, 1, 1]
+    assert run(task, "d-psgd", steps=4).curves.early.tolist() == [50.5, 50.5, 1, 1, 1]
 
 
 @pytest.mark.parametrize("peers", [1, 4], ids=["alone", "stacked"])

@@ -225,7 +225,7 @@ def test_clipped_gossip_equals_numpy(sent):
     assert_allclose(values_of(results)[honest], models, atol=1e-12)
     expected = numpy.square(models.mean(0) - optima(PEERS)).sum(1).mean() / 2
     assert results.runs.test_loss.item() == pytest.approx(expected)
-    assert results.curves[["loss", "consensus_distance"]].notna().all(axis=None)
+    assert results.curves[1:][["loss", "consensus_distance"]].notna().all(axis=None)
 
 
 def test_nan_reaches_only_the_neighbours():
@@ -305,7 +305,7 @@ def test_results_have_the_metrics_the_last_report_and_the_values():
     named = functools.partial(rule, scale=2)
     results = run(quadratic(3), named, steps=100, report={"interval_steps": 5}, out="o")
     curves = results.curves.set_index("step")
-    assert curves.always.to_dict() == {1: 1, 5: 9, 7: 13, 10: 19, 11: 21}
+    assert curves.always[1:].to_dict() == {1: 1, 5: 9, 7: 13, 10: 19, 11: 21}
     assert curves.rare.dropna().to_dict() == {7: 6} and curves.always_max[11] == 22
     assert_allclose(results.peers.test_loss, numpy.square(1 - optima(3)).sum(1) / 2)
     assert results.values == [{"rank": rank, "text": "done"} for rank in range(3)]

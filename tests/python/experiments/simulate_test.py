@@ -86,17 +86,18 @@ def use_everything(**settings):
     return torch.cat([*observed, local, flat(model), torch.tensor([rank()])])
 
 
-@pytest.mark.long_except("default")
+@pytest.mark.long_except("blocking", "delayed")
 @pytest.mark.quick
 @pytest.mark.parametrize(
     "settings",
     [
-        {"exact_steps": 1},
+        {"exact_steps": 1, "overlap": "none"},
+        {"exact_steps": 1, "overlap": "delayed"},
         {"algorithm": "choco-sgd", "topology": "ring", "compression": "sign"},
         {"algorithm": "sgp", "overlap": "delayed"},
         LAYERWISE,
     ],
-    ids=["default", "choco-sgd", "sgp-delayed", "all-reduce"],
+    ids=["blocking", "delayed", "choco-sgd", "sgp-delayed", "all-reduce"],
 )
 def test_equals_real_processes(settings):
     real = launch(use_everything, 3, **settings)
@@ -197,7 +198,7 @@ def test_different_graphs_get_different_labels():
         gossamer.simulate(average, params={"steps": 1}, topology=graph) for graph in graphs
     )
     hashes = [str(gossamer.Topology(matrix)) for matrix in matrices]
-    assert list(results.curves.topology) == [*hashes, "base(k=1)", "base(k=3)", "pairs"]
+    assert list(results.curves.query("final").topology) == [*hashes, "base(k=1)", "base(k=3)", "pairs"]
 
 
 def test_takes_the_number_of_peers_from_the_topology(tmp_path):

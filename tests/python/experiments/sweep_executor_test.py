@@ -4,8 +4,10 @@ import importlib
 import os
 import signal
 import sys
+import tempfile
 import threading
-from concurrent.futures import Executor, Future, ThreadPoolExecutor
+import time
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 
 import numpy
@@ -175,3 +177,91 @@ def test_refuses_what_cannot_run_on_the_workers(monkeypatch):
         monkeypatch.setattr(remote, "runtime", lambda: next(builds))
         with pytest.raises(gossamer.Error, match="another build"):
             gossamer.sweep(executor=executor, jobs=1, **BUILT_IN)
+
+
+# Stopping
+
+
+def sleeps(directory):
+    Path(directory, f"{os.getpid()}.pid").touch()
+    signal.pause()
+
+
+def wait_until(condition):
+    deadline = time.monotonic() + 120
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def interrupt_sweep(executor, project):
+    """Interrupts only the sweep's own thread, as a notebook does, and waits for the end of the trial."""
+
+    def interrupt():
+        wait_until(lambda: any(project.glob("*.pid")))
+        signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    threading.Thread(target=interrupt, daemon=True).start()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            gossamer.sweep(sleeps, peers=1, directory=str(project), executor=executor)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    [file] = project.glob("*.pid")
+    wait_until(lambda: not Path("/proc", file.stem).exists())
+
+
+@pytest.mark.long_except("ThreadPoolExecutor")
+@pytest.mark.parametrize("kind", [ThreadPoolExecutor, ProcessPoolExecutor])
+def test_ctrl_c_stops_the_trials_of_a_local_executor(kind, project, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with kind(1) as executor:
+        interrupt_sweep(executor, project)
+    assert len(list(project.glob("*.pid"))) == 1 and not any(tmp_path.glob("gossamer-*"))
+
+
+@pytest.mark.long
+def test_ctrl_c_stops_the_trials_on_dask(project):
+    distributed = pytest.importorskip("distributed")
+    cluster = {"n_workers": 1, "threads_per_worker": 1, "host": "127.0.0.1", "dashboard_address": None}
+    cluster |= {"scheduler_kwargs": {"dashboard_address": "127.0.0.1:0"}}
+    with distributed.LocalCluster(**cluster) as local, distributed.Client(local) as client:
+        interrupt_sweep(client.get_executor(), project)
+        assert client.submit(abs, -1).result() == 1  # the worker's only thread is free
+
+
+# The state of the script
+
+
+def test_run_gets_the_modules_and_variables_of_the_script(project, monkeypatch):
+    Path("run_settings.py").write_text(
+        "import pathlib\nCONFIG = {'scale': 1}\nTABLE = pathlib.Path(__file__).with_name('table.txt')\n"
+    )
+    Path("run_parts").mkdir()
+    Path("run_parts/offset.py").write_text(
+        "from run_settings import CONFIG, TABLE\nOFFSET = CONFIG['scale'] * int(TABLE.read_text())\n"
+    )
+    Path("table.txt").write_text("3")
+    monkeypatch.syspath_prepend(project)
+    importlib.import_module("run_settings").CONFIG.update(scale=5)
+    monkeypatch.setenv("RUN_BONUS", "100")
+    monkeypatch.setenv("MALLOC_TRIM_THRESHOLD_", "65536")  # as Dask does
+
+    def train():
+        from run_parts.offset import OFFSET
+
+        model = numpy.zeros(1, numpy.float32)
+        gossamer.Session(model, "d-psgd").finish(model)
+        assert not any("MALLOC_TRIM" in name for name in os.environ)
+        return OFFSET + int(os.environ["RUN_BONUS"])
+
+    class WithoutVariable(WithoutProject):
+        def submit(self, *arguments):
+            monkeypatch.setenv("RUN_BONUS", "0")
+            return super().submit(*arguments)
+
+    keys = {"peers": 2, "seeds": 1, "out": project.parent / "out", "depends": ["table.txt"]}
+    rows = gossamer.sweep(train, executor=WithoutVariable(project), **keys)
+    del sys.modules["run_settings"]
+    assert rows.value.iloc[-1] == 5 * 3 + 100

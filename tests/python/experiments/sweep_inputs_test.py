@@ -1,5 +1,6 @@
 """Tests that a sweep uses or refuses all that it is given: graphs, seeds, dependencies, code and `out`."""
 
+import dataclasses
 import functools
 import importlib
 import os
@@ -176,6 +177,45 @@ def test_depends_compares_all_modules_of_a_package(monkeypatch):
     monkeypatch.syspath_prepend(Path.cwd())
     assert key("a = 1") and key("a = 1") != key("a = 22")
     del sys.modules["own_package"]
+
+
+def test_depends_does_not_trust_the_file_of_a_module_that_was_edited_after_its_import(monkeypatch):
+    Path("own_helper.py").write_text("a = 1")
+    assert cache_key("own_helper.py")
+    monkeypatch.syspath_prepend(Path.cwd())
+    monkeypatch.setitem(sys.modules, "own_helper", importlib.import_module("own_helper"))
+    Path("own_helper.py").write_text("a = 22")
+    assert cache_key("own_helper.py") is None
+
+
+def test_depends_compares_the_fields_of_a_dataclass_of_the_main_script():
+    def key(default, value):
+        kind = dataclasses.make_dataclass("Config", [("rate", float, default)])
+        kind.__module__ = "__main__"
+        return cache_key(kind(value))
+
+    assert key(1, 2) and key(1, 2) == key(1, 2) not in (key(1, 3), key(3, 2))
+
+
+def test_depends_does_not_trust_a_method_of_a_dataclass_without_its_source():
+    method = eval("lambda self: 1", {"__name__": "__main__"})
+    kind = dataclasses.make_dataclass("Config", ["rate"], namespace={"scale": method})
+    kind.__module__ = "__main__"
+    assert cache_key(kind(1)) is None
+
+
+def test_runs_that_end_after_a_file_has_changed_are_not_reused():
+    def read():
+        if Path("edits").exists():
+            Path("value").write_text("22")
+        return mix() * 0 + int(Path("value").read_text())
+
+    values = []
+    for change in Path("edits").touch, Path("edits").unlink:
+        change()
+        Path("value").write_text("1")
+        values += list(finals(read, peers=2, seeds=1, out="out", depends=["value"]).value)
+    assert values == [22, 1]
 
 
 def test_depends_does_not_trust_what_it_cannot_compare():

@@ -71,3 +71,16 @@ def test_parameter_has_no_effect_on_other_algorithms_unless_it_looks_like_a_conf
     assert losses[0] == losses[1] == pytest.approx(losses[2], rel=1e-5) != losses[3]
     with raises("`momentum` is a parameter of another algorithm", "trainer.optimizer.momentum"):
         gossamer.sweep(task, grid=algorithms, momentum=0.5, **SETTINGS)
+
+
+def test_tunes_parameters_without_defaults(task, capfd):
+    def rule(peer, x, beta, gain):
+        heavy_ball(peer, x, beta, gain)
+
+    tune = {"beta": [0.5], "gain": [1e4, 0.1], "minimize": "test_loss"}
+    rows = gossamer.sweep(task, algorithm=rule, tune=tune, **SETTINGS)
+    assert rows.tuned.iloc[-1] == "beta 0.5, gain 0.1"
+    capfd.readouterr()
+    with raises("missing a required argument: 'beta'"):
+        gossamer.sweep(task, grid={"algorithm": ["d-psgd", rule]}, tune={"gain": [0.1]}, **SETTINGS)
+    assert not capfd.readouterr().err  # nothing has run

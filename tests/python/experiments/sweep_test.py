@@ -4,6 +4,7 @@ import contextlib
 import functools
 import linecache
 import os
+import resource
 import shutil
 import subprocess
 import sys
@@ -15,7 +16,7 @@ import pandas
 import pytest
 
 import gossamer
-from gossamer._experiments.sweep import command
+from gossamer._experiments.sweep import command, outputs
 from gossamer._experiments.sweep.driver import Sweep
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -293,6 +294,82 @@ def test_caches_diverged_run_without_a_final_result(cli):
     assert "; 0 runs to do" in cli(text, dry_run=True)
 
 
+@contextlib.contextmanager
+def files_limited_to(size):
+    """Stands in for a full disk."""
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, (size, limits[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+
+def test_does_not_keep_a_curve_that_a_full_disk_has_cut_short():
+    def train():
+        x = numpy.zeros(1, numpy.float32)
+        session = gossamer.Session(x, "d-psgd")
+        with files_limited_to(2000):
+            for _ in session.steps(200):
+                session.exchange(x, 0.1)
+        session.finish(x)
+
+    with pytest.raises(gossamer.Error, match="records could not be written"):
+        gossamer.sweep(train, peers=1, seeds=1)
+
+
+def test_repeats_a_run_that_failed_for_lack_of_disk_space(cli):
+    text = "seeds: 1\npoints: 1\nsteps: 2\ngrid: {dimension: [10, 200000]}\nfigures: []"
+    with files_limited_to(300_000):  # too little for the larger model
+        assert "dimension 200000, seed 1: failed" in cli(text)
+    assert "; 1 runs to do" in cli(text)
+    assert pandas.read_csv("out/results.csv").error.isna().all()
+
+
+def test_refuses_a_second_sweep_in_its_directory(cli):
+    def train():  # runs in another process than the sweep
+        with pytest.raises(gossamer.ConfigError, match="another sweep is running"):
+            outputs._locked.clear()
+            built_in(out="out")
+        return descend(1)
+
+    gossamer.sweep(train, peers=1, seeds=1, out="out")
+    assert len(list(Path("out/trials").iterdir())) == 1
+    with Sweep(base="base.yaml").lock(Path("out"), force=False):
+        assert "another sweep is running" in cli(METHODS, fails=True)
+        assert "4 runs to do" in cli(METHODS, dry_run=True)
+    cli(METHODS)
+
+
+def test_only_different_shards_run_together():
+    def is_refused(shard):
+        code = (
+            "import pathlib\nfrom gossamer._experiments.sweep.outputs import lock_directory\n"
+            f"with lock_directory(pathlib.Path(), {shard}): pass"
+        )
+        return b"another sweep" in subprocess.run([sys.executable, "-c", code], capture_output=True).stderr
+
+    with outputs.lock_directory(Path(), 1):
+        assert [is_refused(shard) for shard in (0, 1, None)] == [False, True, True]
+
+
+@pytest.mark.parametrize(
+    ("keys", "message"),
+    [
+        ({"seeds": 10**30}, "which is the number of seeds"),
+        ({"grid": {"steps": range(1, 10**12)}}, "grid.steps has values for at least 100,001 runs"),
+        ({"grid": {"steps": range(1, 50_001), "dimension": range(1, 1001)}}, "150,000,000 runs"),
+        ({"tune": {"learning_rate": [0.1, 0.2], "seeds": 10**9}}, "2,000,000,003 runs"),
+        ({"tune": dict.fromkeys(["dimension", "batch_size", "noise"], range(1, 1001))}, "tuned"),
+        ({"grid": {"dimension": range(1, 1001)}, "tune": {"batch_size": range(1, 1001)}}, "tuned"),
+    ],
+)
+def test_refuses_too_many_runs(keys, message):
+    with pytest.raises(gossamer.ConfigError, match=message) as refusal:
+        gossamer.sweep(base="base.yaml", **keys)
+    assert "at most 100,000" in str(refusal.value)
+
+
 def test_shards_match_unsharded_sweep(cli):
     # The second method has the larger search space, so a shard must take its number of trials from the full
     # grid.
@@ -375,7 +452,8 @@ def test_time_budget_lets_asynchronous_peers_run_ahead():
     }
     grid = {"algorithm": ["d-psgd", "ad-psgd"], "cluster": clusters}
     rows = finals(built_in(grid=grid, budget={"time": "3 s"}, dimension=2000))
-    assert (abs(rows.seconds - 3) < [0.1, 0.1, 0.7] * 2).all()
+    # After its own pause, the last exchange of an asynchronous peer may meet that of its neighbour.
+    assert (abs(rows.seconds - 3) < [0.1, 0.1, 0.7, 0.1, 0.1, 0.7 + 0.5]).all()
     assert (abs(rows.step[[0, 1, 3, 4]] - [300, 30, 300, (3 * 300 + 30) / 4]) <= [5, 2, 5, 5]).all()
     assert rows.step[2] < 0.8 * rows.step[5]  # pauses also block synchronous neighbours
 
@@ -489,7 +567,7 @@ def test_tunes_parameters_of_a_function():
     tried = pandas.read_csv("out/tuning.csv")
     assert list(tried.steps) == [4, 4, 2, 2]
     assert list(tried.score) == pytest.approx(
-        list(-0.5 * abs(1 - tried["parameters.rate"]) ** tried.steps), abs=1e-6
+        list(0.5 * abs(1 - tried["parameters.rate"]) ** tried.steps), abs=1e-6
     )
 
 
@@ -552,7 +630,7 @@ def test_separates_failed_runs_from_bugs():
         ({"grid": {"batch_size": [1]}}, "not a config key or a parameter"),
         ({"grid": {"rate": [numpy.eye(2)]}}, "name the values"),
         ({"tune": {"rate": [1, 2]}}, "`maximize` and `minimize`"),
-        ({"budget": {"time": "1 s"}}, "built-in trainer"),
+        ({"budget": {"time": "1 s"}}, "simulated tasks and built-in models"),
         ({"depends": []}, "pass out="),
     ],
 )

@@ -454,7 +454,8 @@ def test_axes_can_be_logarithmic_or_linear():
     ]
     scales = [(figure.axes[0].get_xscale(), figure.axes[0].get_yscale()) for figure in figures]
     assert scales == [("log", "log"), ("log", "log"), ("log", "linear"), ("linear", "linear")]
-    assert figures[0].axes[0].lines[0].get_ydata().tolist() == rows.curves[name].tolist()
+    drawn = dict(figures[0].axes[0].lines[0].get_xydata())
+    assert [drawn[step] for step in (1, 2, 3, 4)] == rows.curves[name][1:].tolist()
     with raises("logarithmic", "linear"):
         plot.lines(rows, yscale="logarithmic")
 

@@ -959,12 +959,12 @@ def test_config_of_a_task_needs_python(gossamer_cli):
 
 
 def test_asynchronous_rows_follow_the_distance_of_many_peers():
-    """Several rows of an interval share one estimate."""
+    """The rows of an interval share one estimate."""
     task = Task(nn.Linear(FEATURES, CLASSES), cross_entropy, TRAIN, TEST)
     schedule = {"steps": 40, "batch_size": 2, "optimizer": {"learning_rate": 0.05}}
     results = gossamer.simulate(task, 40, algorithm="ad-psgd", topology="ring", trainer=schedule)
     rows = results.metrics.query("step > 2")
     assert rows.consensus_distance.notna().all()
-    assert rows.consensus_distance.nunique() > 10 * rows.step.nunique()
+    assert rows.consensus_distance.nunique() == rows.step.nunique()
     last = rows.sort_values("seconds").consensus_distance.iloc[-1]
     assert last == pytest.approx(results.runs.consensus_distance.item(), rel=0.3)

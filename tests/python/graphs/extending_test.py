@@ -396,7 +396,9 @@ def test_own_rule_takes_one_network_trip_per_step(inputs):
     built_in = gossamer.simulate(train, 4, params={"own": False}, topology="ring", network=network)
     own = gossamer.simulate(train, 4, params={"own": True}, algorithm="custom", network=network)
     torch.testing.assert_close(own.values, built_in.values)
-    assert own.runs.seconds.item() < 1.15 * built_in.runs.seconds.item()
+    # The first large message to a peer waits for a buffer.
+    ours, theirs = (each.curves.set_index("step").seconds for each in (own, built_in))
+    assert ours[20] - ours[4] <= 1.01 * (theirs[20] - theirs[4]) and ours[20] <= theirs[20] + 4.01 * 0.05
 
 
 def trips_per_call(call, size, **settings):

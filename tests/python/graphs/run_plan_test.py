@@ -144,7 +144,9 @@ def test_hub_with_five_neighbours_keeps_the_default_and_its_plan():
 def test_gigabit_is_slow_only_for_a_large_model():
     total, step, _ = timed_run("940 Mbit/s", 10**9)
     assert total <= timed_run("400 Mbit/s", 10**9)[0] and step <= 1.1
-    assert re.search("exact_steps +25 .*\nfragments +1 ", timed_run("940 Mbit/s", 10**7)[2])
+    assert re.search(
+        "exact_steps +25 .*\noverlap +none .*\n.*\nfragments +1 ", timed_run("940 Mbit/s", 10**7)[2]
+    )
 
 
 def test_ad_psgd_beats_the_default_with_stragglers_on_a_slow_link():
@@ -277,7 +279,9 @@ def test_exact_start_does_not_round_buffers(network, dtype, sizes):
 
 
 def test_explicit_settings_win_and_a_fast_link_changes_nothing(capfd):
-    assert run(SLOW_HUB, steps=30, **UNPLANNED)["weights"] == run(FAST, steps=30)["weights"]
+    assert (
+        run(SLOW_HUB, steps=30, **UNPLANNED)["weights"] == run(FAST, steps=30, overlap="delayed")["weights"]
+    )
     assert "the link still limits the job, so set synchronization.fragments to 4" in logged_plan(capfd)
 
 

@@ -1,5 +1,6 @@
 """What changes on a host with GPUs, as far as it can be tested without one."""
 
+import importlib
 import os
 import threading
 
@@ -30,6 +31,15 @@ def test_launch_starts_new_interpreters(host_with_gpus):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.cuda, "device_count", lambda: 0)
         assert gossamer.launch(lambda: Result(2).values, 1).values == [result.values]
+
+
+@pytest.mark.long
+def test_new_interpreters_get_the_modules_of_the_script(host_with_gpus, tmp_path, monkeypatch):
+    (tmp_path / "host_settings.py").write_text("RATE = 1\ndef rate():\n    return RATE\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    settings = importlib.import_module("host_settings")
+    settings.RATE = 2
+    assert gossamer.launch(settings.rate, 1).values == [2]
 
 
 def test_unpicklable_function_is_explained(host_with_gpus):

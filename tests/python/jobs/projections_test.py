@@ -1,18 +1,20 @@
 """Tests the model of benchmarks/projections.py against values that were computed by hand."""
 
+import copy
 import json
 import math
 import random
-import runpy
 import statistics
 import sys
-import types
 from pathlib import Path
 
 import pytest
 import torch  # noqa: F401 (imported once instead of in every fork)
 
-SCRIPT = Path(__file__).parents[3] / "benchmarks/projections.py"
+sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
+
+from benchmarks import projections  # noqa: E402
+
 HOST = {
     "barriers": 3,
     "other Gloo collectives": 0.25,
@@ -24,8 +26,9 @@ HOST = {
 
 
 @pytest.fixture
-def script():
-    return types.SimpleNamespace(**runpy.run_path(str(SCRIPT)))
+def script(monkeypatch):
+    monkeypatch.setattr(projections, "COUNTS", copy.deepcopy(projections.COUNTS))
+    return projections
 
 
 def test_kernels_are_limited_by_memory_or_instructions(script):
@@ -34,7 +37,7 @@ def test_kernels_are_limited_by_memory_or_instructions(script):
     for instructions, seconds in (1, 0.01), (1000, 0.0359):
         counts = {"hop bytes": 25, "hop instructions": instructions}
         assert script.pass_seconds(counts, "hop", model) == pytest.approx(seconds, rel=0.01)
-    assert script.counts_per_gpu("Default", model, 8)["hop instructions"] > 0
+    assert script.counts_per_gpu("Delayed", model, 8)["hop instructions"] > 0
 
 
 @pytest.mark.parametrize(
@@ -47,9 +50,9 @@ def test_kernels_are_limited_by_memory_or_instructions(script):
     ],
 )
 def test_host_is_charged_what_was_measured(script, measured, idle):
-    script.COUNTS["Default, host"] = HOST | measured
+    script.COUNTS["Delayed, host"] = HOST | measured
     script.COUNTS["Times"] |= {"barrier s": 0.0001, "Gloo s": 0.002}
-    costs = script.node_costs("Default", script.MODELS[script.REPLICAS], 8)
+    costs = script.node_costs("Delayed", script.MODELS[script.REPLICAS], 8)
     assert costs["Waiting for the host"] == pytest.approx(idle)
     assert costs["Barriers"] == pytest.approx(0.0008)
     assert costs["Collectives in the node"] == pytest.approx(4e9 * 7 / 8 / 370e9, rel=0.05)
@@ -74,6 +77,26 @@ def test_lengths_vary_per_gpu(script):
     for combine in max, statistics.fmean:
         expected = statistics.fmean(map(combine, steps))
         assert statistics.fmean(map(combine, fitted)) == pytest.approx(expected, rel=0.005)
+
+
+def test_hops_beyond_the_counted_ones_keep_growing(script):
+    for nodes, total in (2, 10), (4, 14), (8, 20), (16, 28):
+        script.COUNTS[f"Blocking, {nodes} x 1"] = {"runtime bytes": total}
+    further = [script.count_of_further_hops("Blocking", "runtime bytes", hops) for hops in (1, 4, 5, 7)]
+    assert further == [0, 18, 28, 54]
+
+
+def test_time_to_a_loss_has_the_steps_of_the_longest_run_at_its_size(script, monkeypatch):
+    def run(hops, peers, steps, ratio):
+        losses = {"ddp": [2], "default": [3], "schedules": [(steps, 2), (steps / ratio, 3)]}
+        return {"case": "source-gpt", "hops": hops, "peers": peers, "steps": steps} | losses
+
+    scaling = [run("blocking", 8, 9600, 1), run("blocking", 32, 600, 2), run("blocking", 32, 2400, 1.25)]
+    scaling += [run("delayed", 128, 600, 4)]
+    monkeypatch.setattr(script, "gossip_step_time", lambda scenario, method: 0.24776)
+    monkeypatch.setattr(script, "planned_hops", lambda scenario: "Blocking")
+    row = script.time_to_loss(script.Scenario(script.SHARDED_1B, script.INFINIBAND, script.EVEN, 24), scaling)
+    assert (row["Ratio"], row["Delayed, share"]) == pytest.approx((1.25, 4))
 
 
 def test_time_of_a_chunk_is_measured(script):

@@ -9,7 +9,7 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[3]))
 
-from benchmarks import published, published_tables  # noqa: E402
+from benchmarks import additional_steps, published, published_tables  # noqa: E402
 from benchmarks.training.cache import Cache  # noqa: E402
 from benchmarks.training.quality import CASES  # noqa: E402
 from benchmarks.training.stopwatch import MARGIN, SCENARIOS, Point, Run, Stopwatch  # noqa: E402
@@ -58,7 +58,12 @@ def test_headline_keeps_an_alternative_that_misses_the_target_once():
 
 @pytest.mark.parametrize(("loss", "expected"), [(1.9, "0 %"), (2.1, "25 %"), (2.3, "over 67 %")])
 def test_additional_steps(loss, expected):
-    row = {"steps": 100, "default": [loss], "schedules": [(100, 2.0), (90, 2.05), (70, 2.15), (60, 2.2)]}
+    row = {
+        "steps": 100,
+        "ddp": [2.0],
+        "default": [loss],
+        "schedules": [(100, 2.0), (90, 2.05), (70, 2.15), (60, 2.2)],
+    }
     assert published_tables.additional_steps(row) == expected
 
 
@@ -67,4 +72,4 @@ def test_quality_shortens_the_schedule_until_ddp_is_no_better(tmp_path):
     case = dataclasses.replace(CASES["tiny-gpt"], peers=4, steps=60)
     [row] = published.measure_quality(Cache(tmp_path), {"tiny-gpt": case})
     assert len(row["default"]) == 3 and row["default"] == pytest.approx(row["ddp"], abs=0.2)
-    assert 21 < published_tables.steps_of_ddp(row) <= 60
+    assert 21 < additional_steps.steps_of_ddp(row) <= 60

@@ -77,11 +77,13 @@ def test_equals_ddp_and_then_one_peer_per_host(hosts, monkeypatch):
 
     def whole_host():
         model = mlp(seed=rank())
-        with join(model, exact_steps=3, compression=None):
+        with join(model, exact_steps=3, compression=None, overlap="delayed"):
             return list(fit(model, [i for i, host in enumerate(hosts) if host == names[rank()]], 8))
 
     def run():
-        model = GossipDataParallel(mlp(seed=rank()), exact_steps=3, compression=None, out=None)
+        model = GossipDataParallel(
+            mlp(seed=rank()), exact_steps=3, compression=None, overlap="delayed", out=None
+        )
         gossip = model.gossip
         assert (gossip.rank, gossip.world_size) == (rank(), len(hosts))
         assert (gossip.node_rank, gossip.num_nodes) == (names.index(hosts[rank()]), len(names))

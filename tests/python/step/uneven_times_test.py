@@ -27,7 +27,7 @@ def simulate(steps, peers, network, scale=lambda step, rank: 1, make_hook=lambda
     def train():
         model = nn.ParameterList([torch.zeros(256)])
         optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
-        with gossamer.join(model, optimizer, exact_steps=2, out=None) as gossip:
+        with gossamer.join(model, optimizer, exact_steps=2, overlap="delayed", out=None) as gossip:
             after_step = make_hook(gossip)
             for step in gossip.steps(steps):
                 model[0].grad = scale(step, gossip.rank) * torch.randn(256) / gossip.estimate_mean(16)

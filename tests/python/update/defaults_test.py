@@ -175,7 +175,8 @@ def true_multiplier(steps, peers, exact_steps):
         gradients = gradients_of_all_peers(step, peers)
         seen, beta2 = gradients.mean(0), 0.99
         if step >= exact_steps:
-            seen, beta2 = gradients[0], 1 - 0.01 / peers
+            # After a warm-up, the first slower stage needs more steps of gossip than this run has.
+            seen, beta2 = gradients[0], 0.99 if exact_steps else 1 - 0.01 / peers
         local, mean = beta2 * local + (1 - beta2) * seen**2, 0.99 * mean + 0.01 * gradients.mean(0) ** 2
     return (mean / (1 - 0.99**steps) / (local / (1 - beta2**steps))).mean() ** -0.5
 
@@ -206,15 +207,16 @@ def test_multiplier_matches_the_true_mean_gradient(settings):
     assert gossamer.simulate(run, 6, **settings).values == pytest.approx([expected] * 6, rel=0.06)
 
 
-@pytest.mark.long_except("AdamW")
+@pytest.mark.long_except("AdamW-none", "AdamW-delayed")
+@pytest.mark.parametrize("overlap", ["none", "delayed"])
 @pytest.mark.parametrize("name", ["AdamW", "Muon"])
-def test_multiplier_does_not_depend_on_timing(name):
+def test_multiplier_does_not_depend_on_timing(name, overlap):
     create = optimizer_class(name)
 
     def run():
         model = nn.ParameterList([torch.zeros(16, 32)])
         optimizer, scales = create(model.parameters()), []
-        with gossamer.join(model, optimizer, exact_steps=3) as gossip:
+        with gossamer.join(model, optimizer, exact_steps=3, overlap=overlap) as gossip:
             for step in range(15):
                 model[0].grad = torch.from_numpy(gradients_of_all_peers(step, 4)[gossip.rank]).view(16, 32)
                 optimizer.step()
@@ -404,7 +406,8 @@ def test_unknown_optimizer_trains_only_if_the_multiplier_is_turned_off():
         launch(run, 2, Unknown, "auto")
     # Its momentum is unknown too, so it neither looks ahead nor is damped, as in the published algorithm.
     known = functools.partial(run, torch.optim.AdamW, 1, algorithm="one-bit-gossip", overlap="delayed")
-    assert_identical(launch(run, 2, Unknown, 1)[0], launch(known, 2)[0])
+    unknown = functools.partial(run, Unknown, 1, overlap="delayed")
+    assert_identical(launch(unknown, 2)[0], launch(known, 2)[0])
 
 
 def test_rejects_scaling_an_unknown_optimizer():
@@ -609,7 +612,7 @@ def test_only_mixing_has_a_correction_norm(algorithm, mixes_models):
 @pytest.mark.full
 def test_logs_default(capfd):
     launch(lambda: join(mlp()).finish(), 2)
-    assert capfd.readouterr().out.count("compression: sign, overlap: delayed, mixing.hops: 1") == 1
+    assert capfd.readouterr().out.count("compression: sign, overlap: auto") == 1
 
 
 @pytest.mark.parametrize("outlier", [200, -1e4, -1e9])

@@ -13,6 +13,7 @@ from helpers.training import (
     assert_identical,
     can_clip_sparse_gradients,
     flat,
+    long,
     loss_of,
     mlp,
     raises,
@@ -105,7 +106,7 @@ def models_by_the_equations(matrices, hops, momentum, steps, switches=()):
 def test_follows_its_equations(graph, peers, hops, momentum):
     def run():
         model = initial_model()
-        with gossamer.Session(model, "auto", graph, exact_steps=0) as session:
+        with gossamer.Session(model, "auto", graph, exact_steps=0, overlap="delayed") as session:
             for step in range(4):
                 session.begin_update(model, momentum)
                 model += update_of(session.rank, step)
@@ -137,6 +138,48 @@ def test_edges_of_a_random_graph_start_from_the_common_model(peers, hops):
     assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
 
 
+@pytest.mark.parametrize("peers", [5, *long(2, 6, 32)])
+def test_blocking_hops_follow_their_equations(peers):
+    def run():
+        model = initial_model()
+        session = gossamer.Session(model, exact_steps=0)
+        for step in range(3):
+            model += update_of(session.rank, step)
+            session.exchange(model, 0.1)
+        local = model.copy()
+        session.finish(model)
+        return local
+
+    graph = gossamer.Topology({"family": "matchings", "reaches_all": True}, peers).matrices()
+    # A delayed round without momentum is a blocking one whose result the next step adds, before its update.
+    last_updates = numpy.stack([update_of(peer, 3) for peer in range(peers)])
+    expected = models_by_the_equations(graph, len(graph), 0, 4) - last_updates
+    assert numpy.quantile(numpy.abs(gossamer.simulate(run, peers).values - expected), 0.95) < 1e-4
+
+
+@pytest.mark.gpu
+@pytest.mark.parametrize("dtype", [torch.bfloat16, *long(torch.float32, torch.float16)], ids=str)
+def test_blocking_hops_mix_the_model_itself_as_they_would_mix_a_copy(dtype):
+    """With `buffer_mib`, each hop updates an fp32 copy of a small chunk."""
+
+    def fit(**settings):
+        torch.manual_seed(0)
+        model = nn.ParameterList(torch.randn(size).to(dtype) for size in (700, 3, 300)).to(DEVICE)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        torch.manual_seed(rank())
+        with gossamer.join(model, optimizer, exact_steps=0, node_group=False, out=None, **settings):
+            for _ in range(3):
+                for parameter in model:
+                    parameter.grad = torch.randn(parameter.shape).to(parameter)
+                optimizer.step()
+            return flat(model).cpu()
+
+    results = launch(lambda: (fit(), fit(buffer_mib=0.02)), 3)
+    assert not torch.equal(results[0][0], results[1][0])
+    for in_place, copied in results:
+        assert_identical(in_place, copied)
+
+
 @pytest.mark.long_except("{2: 'ring'}-16")
 @pytest.mark.parametrize("buffer_mib", [0.01, 16])
 @pytest.mark.parametrize(
@@ -147,7 +190,7 @@ def test_set_topology_starts_the_edges_from_the_mean(graphs, buffer_mib):
 
     def run():
         model = initial_model()
-        with gossamer.Session(model, exact_steps=0, buffer_mib=buffer_mib) as session:
+        with gossamer.Session(model, exact_steps=0, overlap="delayed", buffer_mib=buffer_mib) as session:
             for step in range(4):
                 if step in graphs:
                     session.set_topology(graphs[step])
@@ -287,7 +330,7 @@ def test_payloads_keep_the_stability_limit_of_the_delay():
 
     def run():
         model, velocity = initial_model(), numpy.zeros(SIZE, numpy.float32)
-        with gossamer.Session(model, exact_steps=0) as session:
+        with gossamer.Session(model, exact_steps=0, overlap="delayed") as session:
             for step in range(150):
                 velocity = 0.9 * velocity + model + update_of(session.rank, step)
                 session.begin_update(model, 0.9)
@@ -435,9 +478,9 @@ def test_sharded_optimizer_within_a_node_keeps_the_corrections():
             )
         else:
             optimizer = sgd(model, momentum=0.9)
-        settings = {"exact_steps": 2, "out": None, "lr_scale": 1}
+        settings = {"exact_steps": 2, "out": None, "lr_scale": 1, "overlap": "delayed"}
         if not sharded:  # the same mixing without lookahead and damping
-            settings |= {"algorithm": "one-bit-gossip", "overlap": "delayed"}
+            settings |= {"algorithm": "one-bit-gossip"}
         with gossamer.join(model, optimizer, node_group=node, **settings):
             train(model, optimizer, 8)
             return flat(model)

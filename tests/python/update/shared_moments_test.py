@@ -122,9 +122,9 @@ def test_depends_on_neither_timing_nor_interruptions(tmp_path):
     network = {"latency": {"uniform": ["1 ms", "20 ms"]}}
     for steps in 20, 96, 98, 101, 107:
         resumed = gossamer.simulate(
-            fit, 3, params={"steps": steps, "directory": tmp_path}, network=network
+            fit, 3, params={"steps": steps, "directory": tmp_path}, network=network, overlap="delayed"
         ).values
-    assert_identical(resumed, gossamer.simulate(fit, 3, params={"steps": 107}).values)
+    assert_identical(resumed, gossamer.simulate(fit, 3, params={"steps": 107}, overlap="delayed").values)
     assert resumed[1][1].mean() > resumed[0][1].mean() / 2
 
 

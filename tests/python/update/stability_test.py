@@ -86,11 +86,22 @@ problems = pytest.mark.parametrize(
 @pytest.mark.long_except("choco-sgd-sgd-0.2-1-2")
 @pytest.mark.full
 @problems
-@pytest.mark.parametrize("algorithm", ["choco-sgd", "auto"])
-def test_converges_where_ddp_does(problem, algorithm):
+@pytest.mark.parametrize(
+    "settings",
+    [{"algorithm": "choco-sgd"}, {"overlap": "delayed"}, {}],
+    ids=["choco-sgd", "delayed", "blocking"],
+)
+def test_converges_where_ddp_does(problem, settings):
     # Where one damped direction is not enough, the distances must first grow until the peers notice.
     steps = 500 if problem.share == 0.8 and problem.sharp > 1 else STEPS
-    assert excess_loss(problem, steps, algorithm=algorithm, preset="tuned") < 2
+    assert excess_loss(problem, steps, **{"algorithm": "auto", "preset": "tuned"} | settings) < 2
+
+
+def test_blocking_steps_keep_the_mean_of_sgd_on_the_path_of_ddp():
+    """Gradients and SGD are both linear here, so the distances between the peers cannot matter."""
+    problem = Problem("momentum", 0.5, 16, 4)
+    weights = gossamer.simulate(lambda: solve(problem, {"exact_steps": 2}, 30), problem.peers).values[0]
+    torch.testing.assert_close(weights, solve(problem, None, 30), rtol=0, atol=1e-4)
 
 
 def test_all_peers_follow_the_first_that_waits(capfd):
@@ -99,7 +110,9 @@ def test_all_peers_follow_the_first_that_waits(capfd):
     def run():
         model = torch.nn.ParameterList([torch.zeros(300)])
         optimizer = torch.optim.SGD(model.parameters(), lr=1)
-        with gossamer.join(model, optimizer, compression="none", exact_steps=0, out=None) as gossip:
+        with gossamer.join(
+            model, optimizer, compression="none", exact_steps=0, overlap="delayed", out=None
+        ) as gossip:
             for step in range(12):
                 model[0].grad = torch.full((300,), [1, -1, 0, 0][gossip.rank] * 4.0 ** (step - 12))
                 optimizer.step()
@@ -142,7 +155,7 @@ def test_waiting_suffices_for_batches_with_their_own_curvature(batch_size, lr, c
     def run():
         model = torch.nn.Linear(FEATURES, OUTPUTS, bias=False)
         optimizer = torch.optim.SGD(model.parameters(), lr)
-        with gossamer.join(model, optimizer, "d-psgd", preset="tuned", out=None) as gossip:
+        with gossamer.join(model, optimizer, "d-psgd", preset="tuned", overlap="delayed", out=None) as gossip:
             generator = torch.Generator().manual_seed(gossip.rank)
             for _ in gossip.steps(STEPS):
                 inputs = torch.randn(batch_size, FEATURES, generator=generator)
@@ -175,7 +188,7 @@ def test_ad_psgd_converges_or_fails(problem):
 @pytest.mark.long_except("1-False")
 @pytest.mark.parametrize(("sharp", "waits"), [(1, False), (16, True)])
 def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
-    excess_loss(Problem("momentum", 0.8, sharp, 2))
+    excess_loss(Problem("momentum", 0.8, sharp, 2), overlap="delayed")
     assert "".join(capfd.readouterr()).count(WAITS) == 2 * waits
 
 
@@ -186,9 +199,8 @@ def test_waits_only_if_damping_is_not_enough(sharp, waits, capfd):
         ({"mixing": {"blocking_hops": 1}}, 0.8),
         # At 0.8, three local steps multiply the differences of the momenta by 1.4 even with exact averaging.
         ({"synchronization": {"local_steps": 3}}, 0.5),
-        ({"overlap": "none"}, 0.8),
     ],
-    ids=["blocking hop", "local steps", "no overlap"],
+    ids=["blocking hop", "local steps"],
 )
 def test_default_converges_where_it_does_not_damp(settings, share):
     assert excess_loss(Problem("momentum", share, 2, 8), **settings) < 2
@@ -217,7 +229,7 @@ def test_sharp_bias_converges_without_waiting(algorithm, capfd):
 
 @pytest.mark.long
 def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
-    problem, settings = Problem("momentum", 0.8, 16, 3), {"exact_steps": 2}
+    problem, settings = Problem("momentum", 0.8, 16, 3), {"exact_steps": 2, "overlap": "delayed"}
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
     expected = gossamer.simulate(lambda: solve(problem, settings, 20), 3, network=slow).values[0]
     assert WAITS in "".join(capfd.readouterr())
@@ -228,7 +240,7 @@ def test_waiting_depends_neither_on_timing_nor_on_restarts(tmp_path, capfd):
 
 @pytest.mark.long
 def test_midpoints_depend_neither_on_timing_nor_on_restarts(tmp_path, capfd):
-    problem, settings = Problem("momentum", 0.8, 16, 5), {"exact_steps": 25}
+    problem, settings = Problem("momentum", 0.8, 16, 5), {"exact_steps": 25, "overlap": "delayed"}
     slow = {"latency": "300 ms", "stragglers": [{"peer": 1, "factor": 20}]}
     expected = gossamer.simulate(lambda: solve(problem, settings, 100), 5, network=slow).values[0]
     assert "stay far apart" in "".join(capfd.readouterr())
@@ -292,10 +304,11 @@ def least_squares(algorithm, lr, steps, resume_from=None, save_to=None, **settin
 @pytest.mark.long
 def test_peers_give_up_midpoints_that_keep_them_apart(tmp_path, capfd):
     """Waiting suffices for the lower rate, but midpoints diverge."""
+    train = functools.partial(least_squares, "d-psgd", overlap="delayed")
     with pytest.raises(gossamer.Error, match="diverged"):
-        gossamer.simulate(lambda: least_squares("d-psgd", 0.42, 75, save_to=tmp_path), 4)
+        gossamer.simulate(lambda: train(0.42, 75, save_to=tmp_path), 4)
     assert "stay far apart" in "".join(capfd.readouterr())
-    error = gossamer.simulate(lambda: least_squares("d-psgd", 0.3, 400, resume_from=tmp_path), 4).values[0]
+    error = gossamer.simulate(lambda: train(0.3, 400, resume_from=tmp_path), 4).values[0]
     assert error < 0.01
     assert "was unstable when it saved" in "".join(capfd.readouterr())
 
@@ -341,7 +354,7 @@ SCHEDULES = {
 }
 
 
-def follow_schedule(schedule, algorithm=None, constant=0.0):
+def follow_schedule(schedule, algorithm=None, constant=0.0, **settings):
     """Returns the final error at 80% of DDP's largest rate. Without an algorithm, there is one process."""
     hessian = Problem("momentum", 0.8, 16, 4).hessian()
     model = torch.nn.ParameterList([torch.ones(OUTPUTS, FEATURES), torch.full((8,), constant)])
@@ -357,7 +370,9 @@ def follow_schedule(schedule, algorithm=None, constant=0.0):
     if algorithm is None:
         train(slice(None))
     else:
-        with gossamer.join(model, optimizer, algorithm, preset="tuned", exact_steps=25, out=None) as gossip:
+        with gossamer.join(
+            model, optimizer, algorithm, preset="tuned", exact_steps=25, out=None, **settings
+        ) as gossip:
             train([gossip.rank])
     return (model[0] - 1).norm().item()
 
@@ -375,7 +390,9 @@ def test_remedies_return_with_the_learning_rate(algorithm, schedule):
 def test_steps_without_a_learning_rate_do_not_hide_a_divergence(algorithm):
     """No remedy is stable under this schedule."""
     with pytest.raises(gossamer.Error, match="diverged"):
-        gossamer.simulate(lambda: follow_schedule(lambda step: 0 if step % 10 == 9 else 1, algorithm), 4)
+        gossamer.simulate(
+            lambda: follow_schedule(lambda step: 0 if step % 10 == 9 else 1, algorithm, overlap="delayed"), 4
+        )
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """Compares the damping and the shadow's multipliers with one process that has the combined batch."""
 
+import contextlib
 import functools
 import warnings
 from unittest import mock
@@ -95,7 +96,7 @@ def least_squares(layout, dtype):
     if layout == "sharded":
         shard(model, node)
     optimizer = torch.optim.SGD(model.parameters(), lr=2, momentum=0.9)
-    with gossamer.join(model, optimizer, out=None, node_group=node) as gossip:
+    with gossamer.join(model, optimizer, overlap="delayed", out=None, node_group=node) as gossip:
         for step in range(100):
             inputs = (48**-0.5 + 0.1 * noise(4 * step + gossip.rank, 64, 48)).to(DEVICE, dtype)
             optimizer.zero_grad()
@@ -118,8 +119,10 @@ def test_damping_stabilizes_nodes_without_waiting(layout, dtype, capfd):
 def test_only_tuned_presets_damp(algorithm, is_tuned):
     def run():
         model = np.ones((4, 8), "float32")
-        preset = {"preset": "tuned"} if is_tuned else {}
-        with gossamer.Session(model, algorithm, out=None, exact_steps=0, **preset) as session:
+        settings = {"preset": "tuned"} if is_tuned else {}
+        if is_tuned and algorithm != "ad-psgd":
+            settings["overlap"] = "delayed"
+        with gossamer.Session(model, algorithm, out=None, exact_steps=0, **settings) as session:
             for step in range(20):
                 session.begin_update(model, 0)
                 model += (0.5, -0.25)[step % 2]
@@ -128,6 +131,23 @@ def test_only_tuned_presets_damp(algorithm, is_tuned):
         return model.mean()
 
     assert (simulate(run, 2).values[0] != pytest.approx(3.5, abs=1e-4)) == is_tuned
+
+
+@pytest.mark.parametrize("is_adaptive", [False, True])
+def test_blocking_steps_damp_only_adaptive_optimizers(is_adaptive):
+    """Both peers have the same gradients, so nothing but the damping can make them differ from DDP."""
+
+    def run(is_peer):
+        model = nn.ParameterList([torch.ones(4, 8)])
+        optimizer = (torch.optim.RMSprop if is_adaptive else torch.optim.SGD)(model.parameters(), 0.1)
+        settings = {"exact_steps": 0, "overlap": "none", "lr_scale": 1, "out": None}
+        with gossamer.join(model, optimizer, **settings) if is_peer else contextlib.nullcontext():
+            for step in range(20):
+                model[0].grad = torch.full((4, 8), (0.5, -0.25)[step % 2])
+                optimizer.step()
+        return model[0].mean().item()
+
+    assert (simulate(lambda: run(True), 2).values[0] != pytest.approx(run(False), abs=1e-4)) == is_adaptive
 
 
 @pytest.mark.long_except("torch.bfloat16")
@@ -155,13 +175,38 @@ def test_only_the_update_sees_the_slow_second_moment():
         optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
         optimizer.register_step_post_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
         with gossamer.join(model, optimizer, exact_steps=3):
-            for step in range(5):
+            for step in range(9):
                 model[0].grad = torch.full((4, 4), float(step < 3))
                 optimizer.step()
-        assert seen == seen[:1] * 10
+        assert seen == seen[:1] * 18
         return optimizer.state[model[0]]["exp_avg_sq"][0, 0].item()
 
-    assert simulate(run, 4).values == pytest.approx([(1 - 0.5**3) * (1 - 0.5 / 4) ** 2] * 4)
+    assert simulate(run, 4).values == pytest.approx([(1 - 0.5**3) * 0.5**4 * (1 - 0.5 / 2) ** 2] * 4)
+
+
+@pytest.mark.parametrize("warm_up", [0, 1, 40])
+def test_memory_of_the_second_moment_grows_with_the_steps_after_the_warm_up(warm_up, tmp_path):
+    """DDP remembers 4 steps. Four peers remember 8 from their 8th local step on, and 16 from their 16th."""
+
+    def run(steps):
+        model = nn.ParameterList([torch.zeros(4, 4)])
+        optimizer, decays = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.75)), []
+        with gossamer.join(model, optimizer, exact_steps=warm_up, out=None) as gossip:
+            gossip.resume(tmp_path)
+            for step in gossip.steps(steps):
+                model[0].grad = torch.randn(
+                    4, 4, generator=torch.Generator().manual_seed(4 * step + gossip.rank)
+                )
+                model[0].grad[0, 0] = float(step == 0)
+                before = optimizer.state[model[0]]["exp_avg_sq"][0, 0].item() if step else 1
+                optimizer.step()
+                decays.append(optimizer.state[model[0]]["exp_avg_sq"][0, 0].item() / before)
+            gossip.save(tmp_path)
+        return decays
+
+    first, resumed = (simulate(run, 4, params={"steps": warm_up + steps}).values[0] for steps in (10, 20))
+    expected = [0.75] * (warm_up + 8) + [1 - 1 / 8] * 8 + [1 - 1 / 16] * 4 if warm_up else [1 - 1 / 16] * 20
+    assert (first + resumed)[1:] == pytest.approx(expected[1:], rel=1e-5)
 
 
 def test_multiplier_does_not_depend_on_the_gradients_strides():
@@ -264,7 +309,7 @@ def test_damping_hardly_moves_weights_that_only_decay():
     def run():
         model = nn.ParameterList([noise(0, 16, 48)])
         optimizer = torch.optim.SGD(model.parameters(), 0.1, weight_decay=1e-5)
-        with gossamer.join(model, optimizer, exact_steps=0):
+        with gossamer.join(model, optimizer, exact_steps=0, overlap="delayed"):
             for step in range(40):
                 model[0].grad = trained * (2.0, -1.0)[step % 2]
                 optimizer.step()
@@ -275,17 +320,21 @@ def test_damping_hardly_moves_weights_that_only_decay():
 
 @pytest.mark.long
 def test_ad_psgd_may_leave_a_plateau():
-    def run():
+    """All weights grow ten millionfold, which counts as an explosion unless the user allows it."""
+
+    def run(**settings):
         model = nn.ParameterList([torch.full((64,), 1e-7)])
         optimizer = torch.optim.SGD(model.parameters(), 0.1)
-        with gossamer.join(model, optimizer, "ad-psgd", preset="tuned", exact_steps=0) as gossip:
+        with gossamer.join(model, optimizer, "ad-psgd", preset="tuned", exact_steps=0, **settings) as gossip:
             for step in gossip.steps(250):
                 x = model[0].detach()
                 model[0].grad = x * (x * x - 1) * (1 + 0.3 * noise(2 * step + gossip.rank, 64))
                 optimizer.step()
         return model[0].detach()
 
-    assert_close(simulate(run, 2).values[0], torch.ones(64), 0.01)
+    with pytest.raises(gossamer.Error, match="training diverged"):
+        simulate(run, 2)
+    assert_close(simulate(lambda: run(max_weight_growth=0), 2).values[0], torch.ones(64), 0.01)
 
 
 @pytest.mark.long_except("2")

@@ -41,6 +41,22 @@ TEST(ResolveSettings, WithoutAnyKeyChoosesTheDefault) {
   EXPECT_TRUE(options.open.exact_steps && options.open.fragments);
 }
 
+TEST(ResolveSettings, GivesTheTrainerTheSettingsOfAScript) {
+  for (const char* yaml : {"", "overlap: none", "exact_steps: 0", "algorithm: d-psgd\npreset: tuned",
+                           "algorithm: ad-psgd\npreset: tuned", "algorithm: choco-sgd"}) {
+    SCOPED_TRACE(yaml);
+    const RunConfig script = parse_run_config(yaml, "run", {.peers = 12, .external_loop = true}).value();
+    const std::string with_trainer = std::string("trainer: {task: quadratic}\n") + yaml;
+    const RunConfig trainer = parse_run_config(with_trainer, "run", {.peers = 12}).value();
+    // The peers of `gossamer run` and the runs of a sweep get this text.
+    const RunConfig reloaded = parse_run_config(to_yaml(trainer), "run").value();
+    for (ExchangeOptions options : {trainer, reloaded}) {
+      options.timeouts = script.timeouts;
+      EXPECT_EQ(text_of(options), text_of(script));
+    }
+  }
+}
+
 TEST(ResolveSettings, OnlyADirectedGraphRulesOutOneBitGossip) {
   for (const char* family : {"ring", "star", "complete"})
     EXPECT_EQ(resolve(script_on(family, 8)).algorithm, "one-bit-gossip") << family;

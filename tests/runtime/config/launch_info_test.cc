@@ -336,6 +336,7 @@ TEST(Placement, RejectsConflictingLauncher) {
 
 TEST(Placement, PeerNeedsOnlyItsName) {
   EXPECT_EQ(placed({{"GOSSAMER_RANK", "c"}}), "2 at n2:7001");
+  EXPECT_EQ(placed({{"GOSSAMER_RANK", " c\u00A0"}}), "2 at n2:7001");
   EXPECT_EQ(placed({{"GOSSAMER_RANK", "b"}}, {.members = {{"a", "fd00::1"}, {"b"}}}), "1 at [fd00::1]:29700");
   EXPECT_NE(placed({}, {.alone = true, .members = kMembers}).find("GOSSAMER_RANK='a'"), std::string::npos);
   EXPECT_NE(placed({{"GOSSAMER_RANK", "b"}}, {.members = {{"a", "localhost"}, {"b", "n2"}}})

@@ -126,19 +126,19 @@ TEST(RunPlan, TwoSitesOfEightCrossTheirLinkInOneHop) {
 TEST(RunPlan, ChangesNothingWithoutNeedOrPermission) {
   const RunConfig open = script("", 3).value();
   EXPECT_EQ(encode_plan({.measured = measure(open, {1e9, 1e8, 1e9}, 1e6, {0})}), "");
-  EXPECT_EQ(resolve(open, measure(open, {2e7, 1e6, 2e7}, 1e7, {100})), PlanChoices{});
+  EXPECT_EQ(resolve_for_slow_links(open, measure(open, {2e7, 1e6, 2e7}, 1e7, {100})), PlanChoices{});
   EXPECT_TRUE(order_for({1e6, 0.9e6, 1.1e6}).empty());
   const RunConfig fixed =
       script("{exact_steps: 25, synchronization: {fragments: 1}, topology: {family: matchings}}", 3).value();
   const Measurements measured = measure(fixed, {2e7, 1e6, 2e7}, 1e7, {1});
   EXPECT_TRUE(has_slow_link(fixed, measured));
-  EXPECT_EQ(resolve(fixed, measured), PlanChoices{});
+  EXPECT_EQ(resolve_for_slow_links(fixed, measured), PlanChoices{});
 }
 
 TEST(RunPlan, ExpensiveExactStepsAreNotTaken) {
   const auto choices = [](const std::string& yaml, const std::vector<double>& times) {
     const RunConfig run = script(yaml).value();
-    return resolve(run, measure(run, std::vector(4, 5e6), 124e6, times));
+    return resolve_for_slow_links(run, measure(run, std::vector(4, 5e6), 124e6, times));
   };
   EXPECT_EQ(choices("synchronization: {fragments: 8}", {1}), (PlanChoices{.exact_steps = 0}));
   EXPECT_EQ(choices("", {1}), (PlanChoices{.exact_steps = 0, .fragments = 8, .max_fragments = 16}));

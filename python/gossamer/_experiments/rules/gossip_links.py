@@ -89,6 +89,10 @@ class GossipLinks:
         yield
         self._paused_s += self._gossip.time() - start
 
+    def report_start(self, record: Record) -> None:
+        with self.paused():
+            self._sink(Measured(self._rank, record, (0, 0, 0, 0)))
+
     def end_step(self, record: Record | None) -> None:
         if record is None:
             return
@@ -107,5 +111,5 @@ class GossipLinks:
 
 def _to_wire(part: Part) -> Tensor:
     if part.compressed:
-        return torch.frombuffer(bytearray(part.compressed.payloads[0]), dtype=torch.uint8)
+        return part.compressed.first_payload()
     return part.value[0].cpu()

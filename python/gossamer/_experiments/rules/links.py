@@ -40,6 +40,9 @@ class Links(Protocol):
     def paused(self) -> contextlib.AbstractContextManager[None]:
         """Keeps the block out of the training time."""
 
+    def report_start(self, record: Record) -> None:
+        """Passes the record of step 0 to the report. It has no costs."""
+
     def end_step(self, record: Record | None) -> None:
         """Ends a step, and passes its record to the report once the costs are known."""
 

@@ -10,7 +10,7 @@ import numpy
 import torch
 from torch import Tensor
 
-from ..._core import RuleClock
+from ..._core import PeerCosts, RuleClock
 from .codec import Part
 from .links import AllReduce, Ranks, edges_of_picks
 from .recorder import Record
@@ -66,6 +66,9 @@ class LockstepLinks:
 
     def paused(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext()
+
+    def report_start(self, record: Record) -> None:
+        self._report.add(record, [PeerCosts(0, 0, 0, 0)] * self._peers)
 
     def end_step(self, record: Record | None) -> None:
         if record and record.ending:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Literal, NamedTuple, get_args
@@ -9,13 +10,13 @@ from typing import Any, Literal, NamedTuple, get_args
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
-from torch.utils.weak import WeakTensorKeyDictionary
 
 from ..._core import recorded_name
 from ..._runtime.errors import ConfigError
 from ..._runtime.peer import AVERAGED_PREFIX
 from ..columns import COLUMNS, RECORDED
 from .codec import Compressed, Part
+from .payloads import Payloads
 from .signature import Rule
 from .stacked_peers import Batch, StackedPeers
 from .vectorize import PeerAxis, vectorize
@@ -63,7 +64,7 @@ class Peer:
         self.world_size: int = peers.plan.peers
         self._peers, self._axis, self._model = peers, axis, peers.task.model
         self._taken_names = {*COLUMNS, *RECORDED, *taken_names}
-        self._compressed = WeakTensorKeyDictionary()
+        self._payloads = Payloads()
         self._has_begun = False
 
     @property
@@ -130,7 +131,7 @@ class Peer:
 
     def mix(self, *values: Value) -> Any:
         """Sends the values over the step's graph. Returns the sum of ``W[rank, j] * value_j`` for each."""
-        return self._send(self._peers.mix, self._to_floats("mix", values))
+        return self._send("mix", self._peers.mix, self._to_floats("mix", values))
 
     def neighbours(self, *values: Value, fill: float | Literal["own"] | None = None) -> Any:
         """Sends the values over the step's graph, and returns those of the neighbours, with a row for each.
@@ -157,7 +158,7 @@ class Peer:
                 )
             return self._peers.neighbours(parts, None if isinstance(fill, str) else fill)
 
-        return self._send(gather, tensors)
+        return self._send("neighbours", gather, tensors)
 
     def fetch(self, *values: Value, ranks: Tensor | Sequence[Tensor | int] | int) -> Any:
         """Returns the values of the peers that this one picks, whatever the graph.
@@ -171,18 +172,22 @@ class Peer:
         picks = _stack_ranks(ranks, self._model.device)
         if picks.is_floating_point() or picks.dtype == torch.bool:
             raise ConfigError(f"the ranks of peer.fetch() must be integers, got {picks.dtype}")
-        return self._send(self._peers.fetch, self._to_tensors("fetch", values), picks.long())
+        return self._send("fetch", self._peers.fetch, self._to_tensors("fetch", values), picks.long())
 
     def average(self, *values: Value) -> Any:
         """Returns the means over all peers, at the cost of an uncompressed all-reduce."""
         tensors = self._to_floats("average", values)
+        self._payloads.send_densely("average", tensors)
         return _one_or_all(self._axis.across(lambda *stacked: self._peers.average(stacked), *tensors))
 
     def compress(self, value: Tensor) -> Tensor:
         """Returns what the value decodes to, after the codec of the setting ``compression`` has encoded it.
 
         If the rule passes this very tensor unchanged to ``mix()``, ``neighbours()`` or ``fetch()``, only its
-        payload is sent. Codecs work in float32, and treat a vector of the model's size as its tensors.
+        payload is sent. Sending it in another form, such as reshaped, joined or scaled, is an error. A value
+        that combines it with other tensors is dense and travels in full, with a warning if no payload that it
+        comes from is ever sent. Codecs work in float32, and treat a vector of the model's size as its
+        tensors.
         """
         (tensor,) = self._to_floats("compress", [value])
         if not self._peers.plan.has_codec:
@@ -194,7 +199,7 @@ class Peer:
             return [encoded[0].value]
 
         (result,) = self._axis.across(encode, tensor)
-        self._compressed[result] = encoded[0]
+        self._payloads.add(result, encoded[0])
         return result
 
     def report(self, x: Tensor, /, *, excluded: Tensor | bool = False, **metrics: Value) -> None:
@@ -229,6 +234,7 @@ class Peer:
         """Ends the last step. Returns what the rule has returned for each peer, with tensors on the CPU."""
         if not self._has_begun:
             raise ConfigError("the rule has taken no step; write its loop as `for step in peer.steps():`")
+        self._peers.totals.payload_warning = self._payloads.final_warning()
         self._call(lambda: self._peers.end_step(is_last=True))
         leaves, structure = tree_flatten(returned)
         by_peer: list[Any] = []
@@ -250,10 +256,11 @@ class Peer:
 
         self._axis.across(call, *values)
 
-    def _send(self, send: Callable[..., list[Tensor]], values: list[Tensor], *arguments: Tensor) -> Any:
+    def _send(
+        self, method: str, send: Callable[..., list[Tensor]], values: list[Tensor], *arguments: Tensor
+    ) -> Any:
         """Calls ``send`` with the parts of the message, and the stacked ``arguments``."""
-        known: list[Compressed | None] = [self._compressed.get(value) for value in values]
-        packed = [each if each and each.is_unchanged else None for each in known]
+        packed = self._payloads.send(method, values)
 
         def send_stacked(*stacked: Tensor) -> list[Tensor]:
             return send(list(map(Part, stacked, packed)), *stacked[len(values) :])
@@ -337,8 +344,12 @@ def run_rule(rule: Rule, peers: StackedPeers, ranks: range, metrics: Collection[
 
     def run(axis: PeerAxis, x: Tensor) -> None:
         peer = Peer(peers, axis, metrics)
-        values.extend(peer._finish(rule(peer, x)))
+        with peer._payloads if peers.plan.has_codec else contextlib.nullcontext():
+            returned = rule(peer, x)
+        values.extend(peer._finish(returned))
 
     start = peers.task.model.initial_weights()
-    vectorize(run, torch.arange(ranks.start, ranks.stop, device=start.device), start.repeat(len(ranks), 1))
+    weights = start.repeat(len(ranks), 1)
+    peers.begin(weights)
+    vectorize(run, torch.arange(ranks.start, ranks.stop, device=start.device), weights)
     return values

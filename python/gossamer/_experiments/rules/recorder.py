@@ -17,6 +17,7 @@ from ..._runtime.errors import ConfigError, Error, from_core
 
 if TYPE_CHECKING:
     from ..task_stacked import StackedTask
+    from .device import KernelDevice
 
 Floats = NDArray[numpy.float64]
 
@@ -36,6 +37,7 @@ class Ending:
     gradients: int = 0
     has_compressed: bool = False
     has_read_lr: bool = False
+    payload_warning: str | None = None
 
 
 @dataclasses.dataclass
@@ -66,8 +68,11 @@ class Record:
 class Recorder:
     """``shares_models`` says whether the records with an evaluation have the models, or only the last one."""
 
-    def __init__(self, task: StackedTask, plan: RulePlan, ranks: range, shares_models: bool) -> None:
+    def __init__(
+        self, task: StackedTask, plan: RulePlan, device: KernelDevice, ranks: range, shares_models: bool
+    ) -> None:
         self._task, self._plan, self._ranks, self._shares_models = task, plan, ranks, shares_models
+        self._device = device
         self._weights = torch.empty(
             len(ranks), task.model.size, dtype=task.model.dtype, device=task.model.device
         )
@@ -78,6 +83,22 @@ class Recorder:
         self._last_record_step = 0
         self._losses: list[Floats] = []
         self._samples = numpy.zeros(len(ranks))
+        self._start: Record | None = None
+
+    def begin(self, weights: Tensor) -> None:
+        """Tests the initial model, unless the run tests no model before its end."""
+        if not self._plan.is_evaluation_due(math.inf, 0):
+            return
+        self._weights.copy_(weights)
+        models = self._models(is_final=False)
+        values, sketches = self._evaluate(is_final=False), self._sketch(0)
+        losses, samples = numpy.full(len(self._ranks), math.nan), numpy.zeros(len(self._ranks))
+        self._start = Record(0, 0, math.nan, losses, samples, sketches, self._excluded, values, models, None)
+
+    def take_start(self) -> Record | None:
+        """Returns the record of step 0 once. Call it after the first step, whose report says who counts."""
+        start, self._start = self._start, None
+        return start and dataclasses.replace(start, excluded=self._excluded)
 
     def add_losses(self, losses: Tensor, samples: Floats, step: int) -> None:
         """Takes the losses of a gradient. Raises Error if training has diverged."""
@@ -114,15 +135,19 @@ class Recorder:
         models = None
         if ending or self._plan.is_evaluation_due(*epochs):
             values |= self._evaluate(is_final=ending is not None)
-            if ending or self._shares_models:
-                buffers = {name: value.clone() for name, value in self._task.buffers.items()}
-                models = Models(self._weights if ending else self._weights.clone(), buffers)
+            models = self._models(is_final=ending is not None)
 
         losses = numpy.mean(self._losses, axis=0) if self._losses else numpy.full(len(self._ranks), math.nan)
         samples = self._samples
         self._last_record_step, self._losses, self._samples = step, [], numpy.zeros_like(samples)
         rate = self._task.learning_rate(step)
         return Record(step, round, rate, losses, samples, sketches, self._excluded, values, models, ending)
+
+    def _models(self, is_final: bool) -> Models | None:
+        if not (is_final or self._shares_models):
+            return None
+        buffers = {name: value.clone() for name, value in self._task.buffers.items()}
+        return Models(self._weights if is_final else self._weights.clone(), buffers)
 
     def _evaluate(self, is_final: bool) -> dict[str, Floats]:
         rows = self._task.evaluate(self._weights, is_final)
@@ -136,7 +161,7 @@ class Recorder:
             if rounded.dtype == self._weights.dtype
             else [rounded, (self._weights - rounded).float()]
         )
-        sketches = [numpy.frombuffer(self._plan.sketch(part.cpu().numpy(), step)) for part in parts]
+        sketches = [self._device.sketch(part, self._plan.seed, step) for part in parts]
         total: Floats = numpy.sum(sketches, axis=0)
         return total.reshape(len(self._ranks), -1)
 

@@ -17,6 +17,7 @@ from torch import Tensor
 from ..._core import PeerCosts, RulePlan, RuleRecord, RuleReport
 from ..._runtime.errors import ConfigError
 from ..._runtime.peer import AVERAGED_PREFIX
+from ..._state.averaged_model import average_stacked
 from .recorder import Ending, Models, Record
 
 if TYPE_CHECKING:
@@ -85,6 +86,8 @@ class Report:
                 f"compression: {self._name} has never called peer.compress(), so the codec had no effect; "
                 "remove the setting, or send the result of peer.compress(value)"
             )
+        if ending.payload_warning:
+            warnings.warn(f"in {self._name}, {ending.payload_warning}", stacklevel=1)
         if self._plan.sets_learning_rate and not ending.has_read_lr:
             warnings.warn(
                 f"{self._name} has never read peer.lr, so the learning rate and the schedule of `trainer` "
@@ -106,16 +109,16 @@ class Report:
 
 
 def _average(models: Models, excluded: numpy.typing.NDArray[numpy.bool_]) -> Models:
-    """Returns one model, without the peers' axis. Integer buffers are those of the first peer that counts."""
+    """Returns one model, without the peers' axis."""
     if excluded.all():
         raise ConfigError("the rule has excluded all peers from the results; at least one must count")
     counted = torch.from_numpy(numpy.flatnonzero(~excluded)).to(models.weights.device)
 
-    def mean(values: Tensor) -> Tensor:
-        rows = values[counted] if excluded.any() else values
-        return rows.mean(0) if rows.is_floating_point() else rows[0]
+    def rows(values: Tensor) -> Tensor:
+        return values[counted] if excluded.any() else values
 
-    return Models(mean(models.weights), {name: mean(value) for name, value in models.buffers.items()})
+    buffers = {name: average_stacked(rows(each)) for name, each in models.buffers.items()}
+    return Models(rows(models.weights).mean(0), buffers)
 
 
 def _join(records: list[Record]) -> Record:

@@ -16,6 +16,7 @@ from ..task_slices import seed_generator
 from ..task_stacked import StackedTask
 from ..task_state import SharedState
 from .codec import Codec, Compressed, Part
+from .device import KernelDevice
 from .graph import Graph, graph_schedule
 from .links import Links
 from .recorder import Ending, Recorder
@@ -44,7 +45,8 @@ class StackedPeers:
     ) -> None:
         self.task, self._ranks, self._links = task, ranks, links
         self.plan = RulePlan(config, task.steps)
-        self.recorder = Recorder(task, self.plan, ranks, shares_models)
+        device = KernelDevice(task.model.device)
+        self.recorder = Recorder(task, self.plan, device, ranks, shares_models)
         self.step = 0
         self.totals = Ending()
         self._graphs = graph_schedule(self.plan, ranks, task.model.device)
@@ -52,7 +54,7 @@ class StackedPeers:
         self._has_used_graph = False
         self._batches = 0  # that have been drawn
         shapes = [list(value.shape) for value in task.model.parameters.values()]
-        self._codec = Codec(config, shapes, ranks.start)
+        self._codec = Codec(device, config, shapes, ranks.start)
         self._seed = int(numpy.random.SeedSequence([self.plan.seed, ranks.start]).generate_state(1)[0])
         seed_generator(task.model.device, self._seed)
         self._shared_state = SharedState(rule=rule)
@@ -60,6 +62,11 @@ class StackedPeers:
     @property
     def graph(self) -> Graph:
         return self._graphs(self._round)
+
+    def begin(self, weights: Tensor) -> None:
+        """Takes the initial weights, before the rule runs."""
+        with self._links.paused(), self._keeping_random_numbers():
+            self.recorder.begin(weights)
 
     def gradients(self, weights: Tensor, batch: Batch) -> Tensor:
         with self._keeping_random_numbers():
@@ -122,6 +129,8 @@ class StackedPeers:
             with self._keeping_random_numbers():
                 record = self.recorder.end_step(self.step + 1, self._round, self.totals if is_last else None)
         with self._keeping_random_numbers():
+            if start := self.recorder.take_start():
+                self._links.report_start(start)
             self._links.end_step(record)
         self.step += 1
 

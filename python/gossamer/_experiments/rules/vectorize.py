@@ -55,7 +55,7 @@ class PeerAxis:
 
     def across(self, function: StackedFunction, *values: Tensor) -> tuple[Tensor, ...]:
         """Calls ``function`` with the stacked ``values``, and returns this peer's rows of its results."""
-        results: tuple[Tensor, ...] = _AcrossPeers.apply(function, self._ranks, *values)  # type: ignore[no-untyped-call]
+        results: tuple[Tensor, ...] = AcrossPeers.apply(function, self._ranks, *values)  # type: ignore[no-untyped-call]
         return results
 
 
@@ -92,7 +92,7 @@ def _explain(error: Exception) -> NoReturn:
     raise Error(f"the rule failed: {cause}") from error
 
 
-class _AcrossPeers(torch.autograd.Function):
+class AcrossPeers(torch.autograd.Function):
     """The ranks are an argument, because vmap would skip a call whose values are equal on all peers."""
 
     @staticmethod

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import html
 import inspect
 import os
@@ -18,6 +19,7 @@ from ..._runtime.errors import ConfigError, Error
 from ..._runtime.validate import check_names
 from .. import plot
 from ..columns import PROGRESS
+from ..csv_files import write_csv
 from ..statistics import Runs, label, one_or_more, read_target
 from ..table import Table, summary
 from .driver import Sweep, log
@@ -65,14 +67,14 @@ def run_file(
         report.check(sweep.axes)
         if shard:
             sweep.select_shard(*_parse_shard(shard))
-        sweep.start(directory, jobs, force, log)
-
-        if dry_run:
-            lines = _describe_plan(sweep)
-        elif shard:
-            lines = _run_shard(sweep, shard)
-        else:
-            lines = _run_and_report(sweep, report, directory, name)
+        with contextlib.nullcontext() if dry_run else sweep.lock(directory, force):
+            sweep.start(directory, jobs, force, log)
+            if dry_run:
+                lines = _describe_plan(sweep)
+            elif shard:
+                lines = _run_shard(sweep, shard)
+            else:
+                lines = _run_and_report(sweep, report, directory, name)
         lines += [f"warning: {text}" for text in sweep.warnings()]
         sys.stdout.writelines(f"{line}\n" for line in lines)
     except Error as error:
@@ -172,13 +174,13 @@ class _Report:
         files.remove("figures/*")
         files.remove("tables/*")
         overview = summary(rows, self._baseline, self._until)
-        overview.values.to_csv(files.add("summary.csv"), index=False)
+        write_csv(overview.values, files.add("summary.csv"))
         for number, spec in enumerate(self._tables, 1):
             table: Table = plot.table(rows, **spec)
             stem = f"tables/{_file_name(number, table.name)}"
             files.add(f"{stem}.txt").write_text(f"{table}\n")
             files.add(f"{stem}.tex").write_text(table.latex())
-            table.values.to_csv(files.add(f"{stem}.csv"), index=False)
+            write_csv(table.values, files.add(f"{stem}.csv"))
         body = [overview._repr_html_(), *(f"<p>Warning: {html.escape(text)}</p>" for text in warnings)]
         try:
             body += self._write_figures(rows, files)

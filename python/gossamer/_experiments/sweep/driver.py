@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import os
 import statistics
@@ -18,15 +19,17 @@ from ..._runtime.errors import ConfigError, Error
 from ..._runtime.peer import StrPath
 from ..._runtime.validate import check_count, check_names
 from ..columns import LOGGED, METRICS, NOTES, PROGRESS, unique_names
+from ..csv_files import write_csv
 from ..run import directory_or_temporary
 from ..statistics import label
 from ..task import Task, builds_model
 from .code_axis import Choice, Code, find_code_axis
-from .grid import PARAMETER, Cell, as_list, expand, read_axis, read_named_variant
-from .outputs import OutputFiles, claim_directory
+from .fingerprint import listed_sources
+from .grid import PARAMETER, Cell, as_list, check_size, expand, read_axis, read_named_variant
+from .outputs import OutputFiles, claim_directory, lock_directory
 from .remote import Remote
 from .runner import Backend, Forks, Outcome, Runner, Trial
-from .tuning import Tuning, describe
+from .tuning import Tuning, count_tuning_runs, describe
 from .with_rules import WithRules, find_rules
 from .workloads import (
     STREAMS,
@@ -99,13 +102,14 @@ def sweep(
         runs that diverged or had incompatible settings. A diverged run keeps its rows until then.
 
     Raises:
-        ConfigError: A name or value is invalid.
+        ConfigError: A name or value is invalid, there are more than 100,000 runs, or another sweep is running
+            in ``out``.
         Error: The function raised an exception, no run succeeded, or the executor lost a run.
     """
     if out is None and (depends is not None or force):
         raise ConfigError("`depends` and `force` apply to the cache; pass out=DIRECTORY, or remove them")
     plan = Sweep(function, grid=grid, seeds=seeds, tune=tune, depends=depends, **settings)
-    with directory_or_temporary(out) as directory:
+    with directory_or_temporary(out) as directory, plan.lock(Path(directory).absolute(), force):
         plan.start(Path(directory).absolute(), jobs, force, log if progress else lambda line: None, executor)
         rows = plan.run()
         if out is not None:
@@ -160,8 +164,13 @@ class Sweep:
                     workload = WithRules(workload, workload.task, rules, points or _POINTS)
                 workloads[id(choice.code)] = workload
             self.cells += _expand_choice(
-                workloads[id(choice.code)], grid, code_axis, choice, settings, numbers
+                workloads[id(choice.code)], grid, code_axis, choice, settings, numbers, len(choices)
             )
+        check_size(
+            len(self.cells) + count_tuning_runs(tune or {}, self.cells, code_axis),
+            "with every combination of the tuned values, the sweep has at least",
+            "list fewer candidates, or lower tune.seeds",
+        )
         self.workloads = list(workloads.values())
         # The labels of each axis.
         self.axes = {name: list(dict.fromkeys(cell.labels[name] for cell in self.cells)) for name in grid}
@@ -171,6 +180,7 @@ class Sweep:
         self.tuning = Tuning(tune or {}, self._accepted(), code_axis)
         self._early_warnings = self._replaced_settings() + self.tuning.warnings(ranked=False)
         self._ranked = False
+        self._shard: int | None = None
 
     def _find_rejections(self) -> dict[Cell, str]:
         errors = {}
@@ -222,9 +232,14 @@ class Sweep:
             number = numbers.setdefault(self.tuning.shard_key(cell), len(numbers))
             if number % count == index:
                 kept.append(cell)
-        self.cells = kept
+        self.cells, self._shard = kept, index
         self.errors = {}
         self.tuning.restrict(self.cells)
+
+    def lock(self, out: Path, force: bool) -> contextlib.AbstractContextManager[None]:
+        """Keeps other sweeps out of the directory."""
+        claim_directory(out, force)
+        return lock_directory(out, self._shard)
 
     def start(
         self,
@@ -244,7 +259,8 @@ class Sweep:
         self._log = log
         self.files = OutputFiles(out)
         self.files.check("results.csv")  # before the runs, whose results would have nowhere to go
-        self._runner = Runner(claim_directory(out, force), backend, log)
+        sources = listed_sources([workload.options.depends for workload in self.workloads])
+        self._runner = Runner(claim_directory(out, force), backend, log, sources)
 
     def plan(self, estimate: bool = False) -> str:
         """Describes the remaining work. Estimating its duration may take a few short runs."""
@@ -269,7 +285,9 @@ class Sweep:
         elapsed = []
         for divisor in 20, 10:  # two lengths separate out the cost of starting
             trials = make_trials([(cell, Shortening(divisor=divisor)) for cell in sample], self._runner)
-            quiet = Runner(self._runner.directory, self._runner.backend, lambda line: None)
+            quiet = Runner(
+                self._runner.directory, self._runner.backend, lambda line: None, self._runner.sources
+            )
             quiet.run(trials)
             elapsed.append(statistics.mean(quiet[trial].elapsed_s for trial in trials))
         seconds_per_twentieth = max(elapsed[1] - elapsed[0], 0)
@@ -332,7 +350,7 @@ class Sweep:
         for name, table in ("results.csv", rows), ("tuning.csv", _to_table(candidates, labels)):
             if len(table):
                 temporary = self._runner.directory / f"{name}.tmp"
-                table.to_csv(temporary, index=False)
+                write_csv(table, temporary)
                 temporary.replace(self.files.add(name))
 
     def warnings(self) -> list[str]:
@@ -365,8 +383,9 @@ def _expand_choice(
     choice: Choice,
     settings: Mapping[str, Any],
     seeds: range,
+    choices: int,
 ) -> list[Cell]:
-    """Returns the cells of one function or task. What the names mean depends on its parameters."""
+    """Returns the cells of one of ``choices`` functions or tasks, whose parameters are among the names."""
     keys = workload.keys
     try:
         fixed = keys.settings(settings, "sweep")
@@ -380,6 +399,12 @@ def _expand_choice(
         if code_axis is None:
             raise
         raise ConfigError(f"{code_axis} {choice.label}: {error}") from None
+    combinations, count = choices * math.prod(map(len, axes)), seeds.stop - seeds.start
+    check_size(
+        combinations * count,
+        f"the grid's combinations ({combinations:,}) times the seeds ({count:,}) make",
+        "shorten the axes, or lower `seeds`, which is the number of seeds",
+    )
     return expand(workload, fixed, axes, seeds)
 
 
@@ -436,7 +461,7 @@ def _choose_workload(
         return SimulatedTrainer(options, check_count(points, "points"), task)
     if points is not None or options.budget.bytes or options.budget.seconds:
         raise ConfigError(
-            "`points` and budgets of bytes or time apply only to the simulated built-in trainer; remove "
+            "`points` and budgets of bytes or time apply only to simulated tasks and built-in models; remove "
             "them, and compare the runs at equal cost with a table's `at`"
         )
     if task:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import glob
 import hashlib
@@ -21,6 +22,11 @@ from ..._core import __file__ as native_file
 from ..._core import read_yaml
 from ..._runtime.errors import ConfigError
 from ..._runtime.topology import Topology
+
+_DATACLASS_METHODS = (
+    *("__init__", "__repr__", "__hash__", "__setattr__", "__delattr__"),
+    *("__eq__", "__lt__", "__le__", "__gt__", "__ge__"),
+)
 
 
 class UnknownCodeError(Exception):
@@ -70,6 +76,41 @@ def listed_paths(depends: Any) -> list[Path]:
     name = os.path.expanduser(name)
     matches = [name] if os.path.exists(name) else sorted(glob.glob(name, recursive=True))
     return [path for match in matches for path in named_files(match) or [Path(match)]]
+
+
+def listed_sources(depends: Any) -> list[Path]:
+    """Returns the files of the packages in ``depends``. A run may import one that is not loaded yet."""
+    if isinstance(depends, list | tuple):
+        return [file for item in depends for file in listed_sources(item)]
+    if not isinstance(depends, ModuleType):
+        return []
+    return [file for folder in vars(depends).get("__path__", ()) for file in Path(folder).rglob("*.py")]
+
+
+def check_loaded_sources(paths: Sequence[Path]) -> None:
+    """Raises UnknownCodeError if one of these files has changed since this process imported it."""
+    modules = (vars(each) for each in list(sys.modules.values()) if isinstance(each, ModuleType))
+    sources = {file.resolve() for path in paths for file in files_in(path) if file.suffix == ".py"}
+    names = {file.name for file in sources}
+    for file in (str(variables.get("__file__")) for variables in modules):
+        if os.path.basename(file) in names and Path(file).resolve() in sources:
+            _loaded_source(file)
+
+
+class FileWatch:
+    """Tells whether files still are as they were when they were first added."""
+
+    def __init__(self) -> None:
+        self._versions: dict[Path, dict[Path, tuple[int, ...] | None]] = {}  # of the files in each path
+
+    def add(self, paths: Sequence[Path]) -> None:
+        for path in paths:
+            if path not in self._versions:
+                self._versions[path] = {file: _version_of(file) for file in files_in(path)}
+
+    def first_changed(self, paths: Sequence[Path]) -> Path | None:
+        versions = (entry for path in paths for entry in self._versions[path].items())
+        return next((file for file, version in versions if _version_of(file) != version), None)
 
 
 def files_in(path: Path, parents: Sequence[Path] = ()) -> Iterator[Path]:
@@ -145,11 +186,7 @@ def _describe_code(code: Any) -> list[Any]:
         return [*parts, module.__name__, _sources_of(module, with_submodules=module is code)]
     # The main script or notebook also holds the grid and the figures, which must not invalidate the cache.
     if isinstance(code, type):
-        members = {}
-        for key, member in vars(code).items():
-            if isinstance(member, FunctionType) or not key.startswith(("__", "_abc_")):
-                members[key] = _functions_of(member)
-        return [*parts, members]
+        return [*parts, _members_of(code)]
     try:
         file = inspect.getfile(code)
         if os.path.isfile(file):
@@ -157,6 +194,28 @@ def _describe_code(code: Any) -> list[Any]:
         return [*parts, inspect.getsource(code)]
     except (OSError, TypeError):
         raise UnknownCodeError(f"the source of {name} is not available") from None
+
+
+def _members_of(kind: type) -> dict[str, Any]:
+    members: dict[str, Any] = {}
+    for key, member in vars(kind).items():
+        if isinstance(member, FunctionType) or not key.startswith(("__", "_abc_")):
+            members[key] = _functions_of(member)
+    if not dataclasses.is_dataclass(kind):
+        return members
+    # The fields stand for the methods that were generated from them, which have no source.
+    fields = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(kind)]
+    written = {key: member for key, member in members.items() if not _is_generated(key, member)}
+    return written | {
+        "__dataclass_fields__": [[each for each in row if each is not dataclasses.MISSING] for row in fields]
+    }
+
+
+def _is_generated(name: str, member: Any) -> bool:
+    """The file's name alone does not tell, because all code of ``python -c`` has it too."""
+    if name not in _DATACLASS_METHODS:
+        return False
+    return isinstance(member, FunctionType) and inspect.unwrap(member).__code__.co_filename == "<string>"
 
 
 def _functions_of(member: Any) -> Any:
@@ -195,12 +254,19 @@ def _hash_path(path: Path) -> str:
         return f"missing {path}"
     if not path.is_file():
         raise UnknownCodeError(f"{path} is not a regular file")
-    status = path.stat()
-    return _hash_file(path.resolve(), (status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns))
+    return _hash_file(path.resolve(), _version_of(path))
+
+
+def _version_of(file: Path) -> tuple[int, ...] | None:
+    try:
+        status = file.stat()
+    except OSError:
+        return None
+    return status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 @functools.cache
-def _hash_file(path: Path, version: tuple[int, ...]) -> str:
+def _hash_file(path: Path, version: tuple[int, ...] | None) -> str:
     digest = hashlib.sha256()
     with path.open("rb") as file:
         for block in iter(lambda: file.read(1 << 20), b""):

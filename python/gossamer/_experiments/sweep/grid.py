@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import itertools
 import json
@@ -26,15 +27,27 @@ Settings = dict[str, Any]
 PARAMETER = "parameters."
 SIMULATOR_KEYS = ("network", "faults")
 
+# A sweep plans all of its runs in memory, and keeps their rows there.
+MAX_RUNS = 100_000
+
 # A section that contains one of these keys is replaced as a whole.
 _SELECTORS = {"compression": {"codec"}, "topology": {"file", "family", "edges", "graph", "schedule"}}
+
+
+def check_size(runs: int, what: str, remedy: str) -> None:
+    """Raises ConfigError if a sweep has too many runs. ``what`` says how they come about."""
+    if runs > MAX_RUNS:
+        raise ConfigError(f"{what} {runs:,} runs, but a sweep may have at most {MAX_RUNS:,}; {remedy}")
 
 
 def as_list(values: Any, origin: str) -> list[Any]:
     """Returns the values of an axis or a tuned key."""
     if isinstance(values, str | Mapping) or not isinstance(values, Iterable):
         raise ConfigError(f"{origin}: expected a list of values, got {values!r}")
-    items = values.tolist() if hasattr(values, "tolist") else list(values)
+    items = list(itertools.islice(values, MAX_RUNS + 1))
+    check_size(len(items), f"{origin} has values for at least", "list fewer values")
+    if hasattr(values, "tolist"):
+        items = values.tolist()
     if not items:
         raise ConfigError(f"{origin} is empty; list at least one value")
     return items
@@ -282,9 +295,8 @@ def check_axis(name: Any, labels: list[Any]) -> None:
         raise ConfigError(f"grid: expected the name of an axis, got {name!r}")
     if name in COLUMNS:
         raise ConfigError(f"grid.{name}: this name is a column of the results; rename the axis")
-    texts = list(map(statistics.label, labels))
-    for text in texts:
-        if texts.count(text) > 1:
+    for text, count in collections.Counter(map(statistics.label, labels)).items():
+        if count > 1:
             raise ConfigError(
                 f"grid.{name}: `{text}` is listed twice; remove one, or name the values in a mapping"
             )

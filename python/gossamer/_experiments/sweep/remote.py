@@ -1,33 +1,33 @@
 """Runs trials through a ``concurrent.futures.Executor``, whose workers may be on other machines.
 
-A trial travels with the files that it names, and with the user's modules. A worker that sees the same files
-uses them in place. Any other one recreates them below a temporary root directory. The trial then runs in a
-new interpreter, because simulations use process-wide state and the worker may have threads, and its directory
-returns as an archive.
+A trial travels as a ``Shipment``, with the files that it names and the sources of the user's modules. A
+worker that sees the same files uses them in place. Any other one recreates them below a temporary root
+directory. The trial then runs in a new interpreter, because simulations use process-wide state and the worker
+may have threads, and its directory returns as an archive.
 """
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import io
-import itertools
 import os
 import pickle
 import queue
-import site
 import subprocess
 import sys
-import sysconfig
 import tempfile
 import uuid
 import zipfile
-from collections.abc import Generator, Mapping
+from collections.abc import Collection, Generator
 from concurrent.futures import Executor, Future
 from pathlib import Path
 from typing import Any
 
 from ..._runtime.errors import ConfigError, Error
+from ..._runtime.own_modules import has_compiled_code, own_search_path, sources_in
+from ..._runtime.shipment import Packer, Shipment
 from ..variables import config_variables
 from .fingerprint import files_in, runtime
 from .runner import Ended, Trial, make_scratch, run_trial
@@ -35,22 +35,30 @@ from .runner import Ended, Trial, make_scratch, run_trial
 # The search path comes first, because the package itself may be found only through it.
 _BOOTSTRAP = f"""
 import pickle, sys
-sys.path, arguments = pickle.load(sys.stdin.buffer)
+with open(sys.argv[1], "rb") as file:
+    sys.path, arguments = pickle.load(file)
 from {__name__} import run_job
-run_job(*arguments)
+run_job(*pickle.loads(arguments))
 """
+_POLL_INTERVAL_S = 0.2
+# Dask sets this for its workers, and for a script that starts them. With any value, glibc maps every array
+# above 128 KiB anew, which slows training down.
+_ALLOCATOR_VARIABLE = "MALLOC_TRIM_THRESHOLD_"
 
 
 @dataclasses.dataclass
 class _Job:
     """What a worker needs for one trial. All paths are absolute, and are those of the sweep's machine."""
 
-    run: bytes  # Trial.run, which only the trial's own process unpickles
+    run: Shipment  # Trial.run, which only the trial's own process unpickles
     files: dict[str, tuple[bytes, int]]  # the contents and the mode, by path
     absolute: list[str]  # those files that the user has named by their absolute path
     directory: str  # the working directory
     search_path: list[str]  # where the user's modules are
+    packages: list[str]  # the directories of the user's packages
     variables: dict[str, str]
+    default_variables: dict[str, str]  # for which the worker's own value takes precedence
+    stop_file: str  # a worker that sees it abandons the trial
     # Executors may answer an equal call with an earlier result, such as the loss of a worker.
     unique: str = dataclasses.field(default_factory=lambda: uuid.uuid4().hex)
 
@@ -66,6 +74,10 @@ class Remote:
             )
         self._executor, self._jobs = executor, jobs
         self._build = runtime()
+        self._packer = functools.cache(Packer)
+        self._sources = functools.cache(sources_in)
+        self._is_compiled = functools.cache(has_compiled_code)
+        self._read_source = functools.cache(_read)  # all trials get the same version
 
     def __str__(self) -> str:
         return "on the executor"
@@ -76,12 +88,12 @@ class Remote:
         running: dict[Future[tuple[bytes, int]], Trial] = {}
         done: queue.SimpleQueue[Future[tuple[bytes, int]]] = queue.SimpleQueue()
         lost: list[tuple[Trial, BaseException]] = []
-        modules = _own_modules()
+        stop_file = Path(tempfile.gettempdir(), f"gossamer-stop-{uuid.uuid4().hex}")
         try:
             while running or (pending and not lost):
                 while pending and not lost and len(running) < (self._jobs or len(trials)):
                     trial = pending.pop(0)
-                    job = _pack(trial, modules)
+                    job = self._pack(trial, stop_file)
                     try:
                         future = self._executor.submit(serve, self._build, job)
                     except Exception as error:  # it has been shut down, or has lost its workers
@@ -101,8 +113,8 @@ class Remote:
                         zipfile.ZipFile(io.BytesIO(archive)).extractall(scratch)
                         yield Ended(trial, scratch, exit_code)
         finally:
-            for future in running:
-                future.cancel()
+            if running:
+                _abandon(list(running), stop_file)
         if lost:
             trial, cause = lost[0]
             raise Error(
@@ -110,47 +122,63 @@ class Remote:
                 "call, which with `out` and `depends` keeps the finished runs"
             ) from cause
 
-
-def _pack(trial: Trial, modules: list[Path]) -> bytes:
-    import cloudpickle
-
-    try:
-        run = cloudpickle.dumps(trial.run)
-    except Exception as error:
-        raise ConfigError(
-            f"the executor's workers need a copy of the code and the settings of {trial.label}, but they "
-            f"cannot be pickled ({error}); create such objects inside the function"
-        ) from error
-    files = {
-        os.path.abspath(file): (file.read_bytes(), file.stat().st_mode & 0o777)
-        for path in [*trial.inputs, *modules]
-        for file in files_in(path)
-    }
-    absolute = [
-        os.path.abspath(file) for path in trial.inputs if path.is_absolute() for file in files_in(path)
-    ]
-    return pickle.dumps(_Job(run, files, absolute, os.getcwd(), _own_search_path(), config_variables()))
-
-
-def _own_search_path() -> list[str]:
-    """Returns the entries of ``sys.path`` that are not part of the Python installation."""
-    installed = [sysconfig.get_path("stdlib"), *site.getsitepackages(), site.getusersitepackages()]
-    entries = map(os.path.abspath, sys.path)
-    return [entry for entry in entries if not any(map(Path(entry).is_relative_to, installed))]
+    def _pack(self, trial: Trial, stop_file: Path) -> bytes:
+        packer = self._packer(trial.uses_torch)  # the other trials run no Python code of the user's
+        try:
+            run, needs = packer.pack(trial.run)
+        except Exception as error:
+            raise ConfigError(
+                f"the executor's workers need a copy of the code and the settings of {trial.label}, but they "
+                f"cannot be pickled ({error}); create such objects inside the function"
+            ) from error
+        # A package with compiled code must be installed on the workers, and its sources alone would hide it.
+        locations = [
+            path for paths in packer.locations.values() for path in paths if not self._is_compiled(path)
+        ]
+        files = {str(file): self._read_source(file) for file in self._sources(tuple(locations))}
+        inputs = [os.path.abspath(file) for path in trial.inputs for file in files_in(path)]
+        files |= {file: files.get(file) or _read(Path(file)) for file in inputs}
+        absolute = [
+            os.path.abspath(file) for path in trial.inputs if path.is_absolute() for file in files_in(path)
+        ]
+        packages = [str(path) for path in locations if str(path) not in files]
+        variables, defaults = _variables_for(needs.words)
+        directories = os.getcwd(), own_search_path(), packages
+        return pickle.dumps(_Job(run, files, absolute, *directories, variables, defaults, str(stop_file)))
 
 
-def _own_modules() -> list[Path]:
-    """Returns the sources of the loaded modules in that search path, with the rest of their packages."""
-    loaded = {name.partition(".")[0] for name in list(sys.modules)} - {"gossamer", ""}
-    sources: list[Path] = []
-    for directory, name in itertools.product(_own_search_path(), loaded):
-        package, module = Path(directory, name), Path(directory, f"{name}.py")
-        if module.is_file():
-            sources.append(module)
-        elif package.is_dir() and str(package) in getattr(sys.modules.get(name), "__path__", ()):
-            if not any(package.rglob("*.so")):  # compiled code must be installed on the workers
-                sources += package.rglob("*.py")
-    return sources
+def _read(file: Path) -> tuple[bytes, int]:
+    return file.read_bytes(), file.stat().st_mode & 0o777
+
+
+def _variables_for(words: Collection[str]) -> tuple[dict[str, str], dict[str, str]]:
+    """Returns the environment variables of a trial whose code has these strings, and further defaults.
+
+    One that the script has inherited, such as ``HOME``, may be a property of the machine.
+    """
+    entries = os.fsdecode(Path("/proc/self/environ").read_bytes()).split("\0")
+    inherited = {name: value for name, _, value in (entry.partition("=") for entry in entries)}
+    named = {name: value for name, value in os.environ.items() if name in words}
+    named.pop(_ALLOCATOR_VARIABLE, None)
+    variables = {name: value for name, value in named.items() if inherited.get(name) != value}
+    if _ALLOCATOR_VARIABLE in inherited:  # it applies to a local run too
+        variables[_ALLOCATOR_VARIABLE] = inherited[_ALLOCATOR_VARIABLE]
+    return variables | config_variables(), named
+
+
+def _abandon(futures: list[Future[Any]], stop_file: Path) -> None:
+    """Stops the trials. An executor of the standard library cannot cancel those that have started."""
+
+    def clean_up(_: Future[Any]) -> None:
+        if all(future.done() for future in futures):
+            stop_file.unlink(missing_ok=True)
+
+    with contextlib.suppress(OSError):  # the reason for stopping matters more
+        stop_file.touch()
+    for future in reversed(futures):  # so that no waiting trial takes the place of a stopped one
+        future.cancel()
+    for future in futures:
+        future.add_done_callback(clean_up)
 
 
 def serve(build: str, message: bytes) -> tuple[bytes, int]:
@@ -166,16 +194,39 @@ def serve(build: str, message: bytes) -> tuple[bytes, int]:
             root = os.path.join(temporary, "root")
             _recreate_files(job, root)
         search_path = [*(root + entry for entry in job.search_path), *map(os.path.abspath, sys.path)]
-        own_variables = config_variables()
-        process = subprocess.run(
-            [sys.executable, "-c", _BOOTSTRAP],
-            input=pickle.dumps((search_path, (job.run, {path: root + path for path in job.files}, scratch))),
+        arguments = pickle.dumps((job.run, root, [*job.search_path, *job.packages], scratch))
+        call = Path(temporary, "call")
+        call.write_bytes(pickle.dumps((search_path, arguments)))
+        dropped = {*config_variables(), _ALLOCATOR_VARIABLE}
+        inherited = {name: value for name, value in os.environ.items() if name not in dropped}
+        process = subprocess.Popen(
+            [sys.executable, "-c", _BOOTSTRAP, call],
+            stdin=subprocess.DEVNULL,
             cwd=root + job.directory,
-            env={name: value for name, value in os.environ.items() if name not in own_variables}
-            | job.variables,
-            check=False,
+            env=job.default_variables | inherited | job.variables,
         )
+        try:
+            while process.poll() is None:
+                if os.path.exists(job.stop_file) or _is_cancelled_on_dask():
+                    raise Error("the sweep has abandoned this run")
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(_POLL_INTERVAL_S)
+        finally:
+            process.kill()
+            process.wait()
         return _archive(scratch), process.returncode
+
+
+def _is_cancelled_on_dask() -> bool:
+    """Dask cannot stop a running task. It only marks one that is cancelled, or whose client has gone."""
+    distributed = sys.modules.get("distributed")
+    if distributed is None:
+        return False
+    try:
+        worker = distributed.get_worker()
+        return bool(worker.state.tasks[worker.get_current_task()].state == "cancelled")
+    except (ValueError, KeyError):  # this thread belongs to another executor
+        return False
 
 
 def _sees_files(job: _Job) -> bool:
@@ -208,23 +259,15 @@ def _archive(directory: Path) -> bytes:
     return buffer.getvalue()
 
 
-def run_job(message: bytes, places: Mapping[str, str], scratch: Path) -> None:
-    """Runs in the trial's own process. ``places`` says where this machine has each file."""
+def run_job(shipment: Shipment, root: str, own_directories: list[str], scratch: Path) -> None:
+    """Runs in the trial's own process. The files that have travelled are below ``root``."""
+
+    def place(path: str) -> str:
+        """Replaces an absolute path. Relative ones follow the working directory."""
+        is_own = any(map(Path(path).is_relative_to, own_directories))
+        return root + path if os.path.isfile(root + path) or (is_own and os.path.isdir(root + path)) else path
 
     def run(out: Path) -> Any:
-        call: functools.partial[Any] = pickle.loads(message)  # an error here is reported like the trial's own
-        return call.func(*_relocated(call.args, places), out)
+        return shipment.unpack(place if root else str)(out)  # an error here is reported like the trial's own
 
     run_trial(run, scratch)
-
-
-def _relocated(value: Any, places: Mapping[str, str]) -> Any:
-    """Replaces the absolute paths in nested settings. Relative ones follow the working directory."""
-    if type(value) is dict:
-        return {key: _relocated(item, places) for key, item in value.items()}
-    if type(value) in (list, tuple):
-        return type(value)(_relocated(item, places) for item in value)
-    if isinstance(value, str | Path) and os.path.isabs(value) and os.path.abspath(value) in places:
-        place = places[os.path.abspath(value)]
-        return place if isinstance(value, str) else Path(place)
-    return value

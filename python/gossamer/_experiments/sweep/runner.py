@@ -21,8 +21,12 @@ from typing import Any, Protocol
 
 from ..._core import format_duration
 from ..._runtime.errors import Error
-from ..._runtime.forks import forks_suffice, in_new_interpreter
+from ..._runtime.forks import ModuleSnapshot, forks_suffice, in_new_interpreter
 from ..._runtime.launch import die_with_parent
+from .fingerprint import FileWatch
+
+# Training goes on when the disk is full, and the runtime warns of this at its end.
+_LOST_RECORDS = b"metrics records could not be written"
 
 
 @dataclasses.dataclass
@@ -33,6 +37,7 @@ class Outcome:
     error: str = ""
     elapsed_s: float = 0
     warnings: list[str] = dataclasses.field(default_factory=list)  # those that its Python code issued
+    would_recur: bool = False  # whether the error is known to follow from the trial, and not from its machine
 
 
 @dataclasses.dataclass
@@ -41,13 +46,11 @@ class Trial:
 
     label: str
     key: str  # trials with equal keys have equal results
-    # Called in the trial's own process, with the output directory of the run. It can be pickled, and names
-    # files only in its positional arguments.
+    # Called in the trial's own process, with the output directory of the run. It can be pickled.
     run: functools.partial[Outcome]
     inputs: Sequence[Path] = ()  # the files and directories that it reads
     before_fork: Callable[[], Any] = lambda: None
     reuse: bool = True  # whether the result of an earlier sweep can be trusted
-    keep_failure: bool = False  # whether a failure would only repeat itself
     uses_torch: bool = False
 
 
@@ -79,6 +82,7 @@ class Forks:
     """Runs ``jobs`` trials at a time on this machine."""
 
     jobs: int
+    _modules: ModuleSnapshot = dataclasses.field(default_factory=ModuleSnapshot)
 
     def __str__(self) -> str:
         return f"{self.jobs} at a time"
@@ -110,17 +114,27 @@ class Forks:
         scratch = make_scratch(cache)
         child: Callable[[], None] = functools.partial(run_trial, trial.run, scratch)
         if trial.uses_torch and not forks_suffice():
-            child = in_new_interpreter(child)
+            child = in_new_interpreter(
+                functools.partial(run_trial, self._modules.attach_to(trial.run), scratch)
+            )
         process = multiprocessing.get_context("fork").Process(target=child)
         process.start()
         return scratch, process
 
 
 class Runner:
-    """Runs the trials that are not in the cache. Several runners, also on different hosts, may share it."""
+    """Runs the trials that are not in the cache. Several runners, also on different hosts, may share it.
 
-    def __init__(self, directory: Path, backend: Backend, log: Callable[[str], None]) -> None:
-        self.directory, self.backend, self._log = directory, backend, log
+    Args:
+        sources: The files on which the keys of all trials depend, in addition to their ``inputs``.
+    """
+
+    def __init__(
+        self, directory: Path, backend: Backend, log: Callable[[str], None], sources: Sequence[Path]
+    ) -> None:
+        self.directory, self.backend, self._log, self.sources = directory, backend, log, sources
+        self._files = FileWatch()
+        self._files.add(sources)
         self._outcomes: dict[str, Outcome] = {}
 
     def __getitem__(self, trial: Trial) -> Outcome:
@@ -134,9 +148,10 @@ class Runner:
         """Loads cached outcomes, and returns the distinct trials that have none."""
         missing: dict[str, Trial] = {}
         for trial in trials:
+            self._files.add(trial.inputs)
             if trial.key not in self._outcomes and trial.reuse:
                 outcome = _load(self.directory / trial.key)
-                if outcome and (trial.keep_failure or not outcome.error):
+                if outcome and (outcome.would_recur or not outcome.error):
                     self._outcomes[trial.key] = outcome
             if trial.key not in self._outcomes:
                 missing.setdefault(trial.key, trial)
@@ -169,6 +184,12 @@ class Runner:
         target = self.directory / trial.key
         outcome = _load(scratch) or Outcome(error=f"the process exited with code {exit_code}")
         exception = (scratch / "traceback").read_text() if (scratch / "traceback").exists() else ""
+        if changed := self._files.first_changed([*self.sources, *trial.inputs]):
+            (scratch / "outcome.json").unlink(missing_ok=True)  # the key describes the earlier contents
+            outcome.warnings.append(
+                f"{changed} has changed during the sweep, so its runs may have read different versions; "
+                "repeat the sweep, which does not reuse the later runs"
+            )
         shutil.rmtree(target, ignore_errors=True)
         try:
             scratch.rename(target)
@@ -208,5 +229,7 @@ def run_trial(run: Callable[[Path], Outcome], scratch: Path) -> None:
             (scratch / "traceback").write_text(traceback.format_exc())
             return
         outcome = Outcome(error=str(cause))
+    if _LOST_RECORDS in (scratch / "log").read_bytes():
+        outcome = Outcome(error=f"some {_LOST_RECORDS.decode()}; free disk space, and repeat the sweep")
     outcome.elapsed_s, outcome.warnings = time.monotonic() - started, list(dict.fromkeys(issued))
     (scratch / "outcome.json").write_text(json.dumps(dataclasses.asdict(outcome)))

@@ -22,6 +22,7 @@ from ..._runtime.launch import die_with_parent
 from ..._runtime.peer import WorkerHandle
 from ..._runtime.validate import dump_setting, load_network
 from ..columns import COLUMNS, LOGGED, QUALITY, RECORDED, unique_names
+from ..curves import without_early_payloads
 from ..results import Results, has_records, results
 from ..run import Run
 from ..spread import spreads_of
@@ -55,20 +56,23 @@ def simulate_trainer(
         (out / "run.yaml").write_text(text)
     arguments = load_network(*conditions), points, evaluate, str(out) if keep else ""
     if task is None:
-        points_of_curve, error = config.with_data(contents).simulate(*arguments)
+        points_of_curve, error, diverged = config.with_data(contents).simulate(*arguments)
     else:
         from ..task_trainer import open_task  # imports PyTorch
 
         if not evaluate:  # a probe has too few test samples for some metrics
             task = dataclasses.replace(task, metrics=None)
-        with open_task(task, config.task_config()) as model:
-            points_of_curve, error = config.simulate(*arguments, model)
-    return Outcome(_summarize_peers(points_of_curve), error)
+        task_config = config.task_config()
+        with open_task(task, task_config, task_config.peers) as model:
+            points_of_curve, error, diverged = config.simulate(*arguments, model)
+    return Outcome(_summarize_peers(points_of_curve), error, would_recur=diverged)
 
 
 def _summarize_peers(points: list[tuple[dict[str, float], dict[str, list[float]]]]) -> list[dict[str, float]]:
     """Takes the values of the run and of each peer's model, and returns rows like those of the curves."""
-    rows = pandas.DataFrame([of_run for of_run, _ in points])
+    if not points:
+        return []
+    rows = without_early_payloads(pandas.DataFrame([of_run for of_run, _ in points]))
     names = dict.fromkeys(name for _, of_peers in points for name in of_peers)
     for name in names:
         values = pandas.DataFrame([of_peers.get(name, []) for _, of_peers in points], dtype=float)

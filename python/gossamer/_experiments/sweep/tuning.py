@@ -13,7 +13,7 @@ from typing import Any
 from ..._runtime.errors import ConfigError
 from ..._runtime.validate import check_count, check_names
 from ..columns import LOGGED, SETTING, unique_names
-from .grid import SIMULATOR_KEYS, Cell, Settings, label_of
+from .grid import MAX_RUNS, SIMULATOR_KEYS, Cell, Settings, label_of
 from .runner import Outcome, Runner, Trial
 from .workloads import Shortening, make_trials
 
@@ -28,7 +28,8 @@ def describe(values: Settings) -> str:
 class _Candidate:
     values: Settings
     error: str
-    score: float = -math.inf  # higher is better
+    score: float = math.nan  # the value of the metric
+    merit: float = -math.inf  # the score, with the sign that makes higher better
     steps: float = 0  # of its longest trial
 
 
@@ -42,20 +43,76 @@ class _Group:
     size: int  # of the search space, without the rejected candidates
 
 
+def count_tuning_runs(tune: Mapping[str, Any], cells: Sequence[Cell], code_axis: str | None) -> int:
+    """Counts the runs of all searches without planning them. An unsampled candidate counts as one."""
+    per = _separate_axes(tune, cells[0], code_axis)
+    seeds = check_count(tune.get("seeds", 1), "tune.seeds")
+    trials = check_count(tune["trials"], "tune.trials") if "trials" in tune else None
+    sizes: dict[tuple[Any, ...], int] = {}  # by method, because checking the keys of every search takes long
+    runs = 0
+    for cell in _first_cells(cells, per).values():
+        settings = cell.settings()
+        own = [variant for variant in cell.variants if variant.search_space]
+        method = cell.workload, repr(settings.get("algorithm")), *settings, *own
+        if method not in sizes:
+            space = _search_space(cell, tune)
+            sizes[method] = math.prod(map(len, space.values())) if space else 0
+        size = sizes[method]
+        runs += size + min(size, trials or size) * (seeds - 1)
+        if runs > MAX_RUNS:
+            break
+    return runs
+
+
+def _separate_axes(tune: Mapping[str, Any], cell: Cell, code_axis: str | None) -> list[str]:
+    """Returns the axes whose values are tuned separately."""
+    per = tune.get("per", list(cell.labels))
+    axes = [per] if isinstance(per, str) else list(per)
+    if code_axis and code_axis not in axes:
+        axes.append(code_axis)
+    check_names(axes, cell.labels, "tune.per")
+    return axes
+
+
+def _search_key(cell: Cell, per: list[str]) -> tuple[Any, ...]:
+    # A variant's own search space must not be applied to the other values of its axis.
+    return tuple(each for each in cell.variants if each.axis in per or each.search_space)
+
+
+def _first_cells(cells: Sequence[Cell], per: list[str]) -> dict[tuple[Any, ...], Cell]:
+    """Returns the cell that each search runs."""
+    first: dict[tuple[Any, ...], Cell] = {}
+    for cell in cells:
+        first.setdefault(_search_key(cell, per), cell)
+    return first
+
+
+def _rejection(cell: Cell, values: Settings) -> str:
+    return cell.workload.rejection(dataclasses.replace(cell, tuned=values))
+
+
 def _make_group(cell: Cell, space: dict[str, list[Any]]) -> _Group:
-    def rejection(values: Settings) -> str:
-        return cell.workload.rejection(dataclasses.replace(cell, tuned=values))
-
-    def accepts_any(key: str, values: list[Any]) -> bool:
-        rejections = [rejection({key: value}) for value in values]
-        return not all(rejections)
-
-    # Methods share one search space, although some of its keys exist only for some of them.
-    space = {key: values for key, values in space.items() if accepts_any(key, values)}
     combinations = (dict(zip(space, values)) for values in itertools.product(*space.values()))
-    candidates = [_Candidate(values, rejection(values)) for values in combinations]
+    candidates = [_Candidate(values, _rejection(cell, values)) for values in combinations]
     accepted = [candidate for candidate in candidates if not candidate.error]
     return _Group(cell, space, candidates, len(accepted))
+
+
+def _shared_search_space(cell: Cell, tune: Mapping[str, Any]) -> dict[str, list[Any]]:
+    tuned = {name: values for name, values in tune.items() if name not in _OPTIONS}
+    return cell.workload.keys.search_space(tuned, "tune")
+
+
+def _search_space(cell: Cell, tune: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Returns the candidates of the keys that apply to a cell."""
+    fixed = cell.settings()
+    shared = {key: values for key, values in _shared_search_space(cell, tune).items() if key not in fixed}
+    # Methods share one search space, although some of its keys exist only for some of them.
+    return {
+        key: values
+        for key, values in (shared | _own_search_space(cell)).items()
+        if not all(_rejection(cell, {key: value}) for value in values)
+    }
 
 
 def _own_search_space(cell: Cell) -> dict[str, list[Any]]:
@@ -74,14 +131,9 @@ class Tuning:
 
     def __init__(self, tune: Mapping[str, Any], cells: Sequence[Cell], code_axis: str | None) -> None:
         options = {name: value for name, value in tune.items() if name in _OPTIONS}
-        tuned = {name: value for name, value in tune.items() if name not in _OPTIONS}
-        per = options.get("per", list(cells[0].labels))
-        self._per = [per] if isinstance(per, str) else list(per)
-        if code_axis and code_axis not in self._per:
-            self._per.append(code_axis)
-        check_names(self._per, cells[0].labels, "tune.per")
+        self._per = _separate_axes(tune, cells[0], code_axis)
         self._groups: dict[tuple[Any, ...], _Group] = {}
-        self._create_groups(cells, tuned)
+        self._create_groups(cells, tune)
         if not self._groups:
             if tune:
                 raise ConfigError("tune: nothing is tuned; list the candidates of a key")
@@ -96,18 +148,12 @@ class Tuning:
             self._stages += 1
         self._sample_candidates()
 
-    def _create_groups(self, cells: Sequence[Cell], tuned: Mapping[str, Any]) -> None:
+    def _create_groups(self, cells: Sequence[Cell], tune: Mapping[str, Any]) -> None:
         """Creates the searches that have anything to tune. Raises ConfigError if a key is in none."""
         unused: set[str] = set()
-        for cell in cells:
-            if self._group_key(cell) in self._groups:
-                continue
-            space = cell.workload.keys.search_space(tuned, "tune")
-            fixed = cell.settings()
-            own = _own_search_space(cell)
-            shared = {key: values for key, values in space.items() if key not in fixed}
-            self._groups[self._group_key(cell)] = _make_group(cell, shared | own)
-            unused |= {*space, *own}
+        for key, cell in _first_cells(cells, self._per).items():
+            self._groups[key] = _make_group(cell, _search_space(cell, tune))
+            unused |= {*_shared_search_space(cell, tune), *_own_search_space(cell)}
 
         self._groups = {key: group for key, group in self._groups.items() if group.space}
         for group in self._groups.values():
@@ -162,8 +208,7 @@ class Tuning:
             )
 
     def _group_key(self, cell: Cell) -> tuple[Any, ...]:
-        # A variant's own search space must not be applied to the other values of its axis.
-        return tuple(each for each in cell.variants if each.axis in self._per or each.search_space)
+        return _search_key(cell, self._per)
 
     def shard_key(self, cell: Cell) -> Any:
         """Returns equal keys for cells that may share tuning trials."""
@@ -202,7 +247,7 @@ class Tuning:
                 own_trials = trials[index * seeds : (index + 1) * seeds]
                 self._score(candidate, [runner[trial] for trial in own_trials])
             for group in self._groups.values():
-                group.candidates[:count] = sorted(group.candidates[:count], key=lambda each: -each.score)
+                group.candidates[:count] = sorted(group.candidates[:count], key=lambda each: -each.merit)
         return []
 
     def _plan_stage(self, count: int, divisor: int) -> tuple[list[_Candidate], list[tuple[Cell, Shortening]]]:
@@ -225,10 +270,10 @@ class Tuning:
 
     def _score(self, candidate: _Candidate, outcomes: list[Outcome]) -> None:
         candidate.error = next((outcome.error for outcome in outcomes if outcome.error), "")
-        candidate.score = -math.inf
+        candidate.score, candidate.merit = math.nan, -math.inf
         if candidate.error:
             return
-        scores = []
+        scores, merits = [], []
         for outcome in outcomes:
             last = {}
             for row in outcome.rows:
@@ -236,7 +281,8 @@ class Tuning:
             for name, sign in self._goals:  # the first goal that was measured counts
                 column = name if name in last else name + LOGGED  # as for a script's `error`
                 if column in last:
-                    scores.append(sign * last[column])
+                    scores.append(last[column])
+                    merits.append(sign * last[column])
                     break
             candidate.steps = last["step"]
         if len(scores) < len(outcomes):
@@ -244,7 +290,7 @@ class Tuning:
                 f"no value of {self._goals[-1][0]} was measured; the metrics are {', '.join(last)}"
             )
         else:
-            candidate.score = sum(scores) / len(scores)
+            candidate.score, candidate.merit = sum(scores) / len(scores), sum(merits) / len(merits)
 
     def apply(self, cell: Cell) -> tuple[Cell, str]:
         """Returns the cell with the best values, and an error if it cannot run."""
@@ -295,7 +341,7 @@ class Tuning:
                 row = {columns[axis]: group.cell.labels[axis] for axis in self._per}
                 row |= {key: label_of(value, "tune") for key, value in candidate.values.items()}
                 row["steps"] = candidate.steps
-                row["score"] = math.nan if candidate.error else candidate.score
+                row["score"] = candidate.score
                 row["chosen"] = candidate is group.candidates[0] and not candidate.error
                 row["error"] = candidate.error
                 rows.append(row)

@@ -61,7 +61,6 @@ class WithRules(Workload):
                 "budgets of bytes or time need a built-in algorithm, whose traffic is known in advance; set "
                 "`steps`, and compare the runs at equal cost with a table's `at`"
             )
-        check_call(rule, own.parameters())
         return super().rejection(own)
 
     def period(self, cell: Cell) -> int:
@@ -77,6 +76,7 @@ class WithRules(Workload):
         cell, rule = self._for_algorithm(cell), _rule_of(cell)
         if rule is None:
             return self._others.trial(cell, shortening, probe)
+        check_call(rule, cell.parameters())  # only now does the cell have all of its tuned values
         config, settings = self._config(cell, shortening), cell.settings()
         if shortening:
             shorten(config, shortening)

@@ -30,7 +30,14 @@ from ..task import Task
 from ..task_run import check_task_settings
 from ..task_topology import ANY_GRAPH, PartitionGraphs
 from ..variables import config_variables
-from .fingerprint import UnknownCodeError, fingerprint, listed_paths, named_files, runtime
+from .fingerprint import (
+    UnknownCodeError,
+    check_loaded_sources,
+    fingerprint,
+    listed_paths,
+    named_files,
+    runtime,
+)
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Keys, Settings, has_peers, substitute
 from .runner import Outcome, Runner, Trial
 from .training import (
@@ -207,6 +214,7 @@ class Workload:
 
     @functools.cached_property
     def _depends_key(self) -> str:
+        check_loaded_sources(self._depends_paths)
         return fingerprint([self.options.depends or [], [(str(path), path) for path in self._depends_paths]])
 
     @functools.cached_property
@@ -292,10 +300,10 @@ class SimulatedTrainer(Workload):
             simulate_trainer, self.task, text, data, contents, conditions, points, evaluate, keep
         )
         if self.task is None:
-            return Trial(label, key, work, files, lambda: config.with_data(contents), keep_failure=True)
+            return Trial(label, key, work, files, lambda: config.with_data(contents))
         task_key, reuse = self._task_key
         key, files = fingerprint([key, task_key]), files + self._depends_paths
-        return Trial(label, key, work, files, import_torch, reuse, keep_failure=True, uses_torch=True)
+        return Trial(label, key, work, files, import_torch, reuse, uses_torch=True)
 
 
 class LaunchedTask(Workload):

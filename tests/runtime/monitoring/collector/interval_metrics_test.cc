@@ -50,7 +50,7 @@ TEST(IntervalMetrics, AveragesFrequentValuesAndKeepsTheStepsOfOthers) {
       train(metrics, 100, log_every);
       std::uint64_t intervals = 0;
       std::uint64_t occasional = 0;
-      for (const auto& [record, sketch] : metrics.take_ready()) {
+      for (const auto& [record, sketch, observation] : metrics.take_ready()) {
         const auto step = static_cast<double>(record.step);
         EXPECT_EQ(record.seconds, 2 * step);
         if (record.scalars.contains("sometimes")) {
@@ -78,7 +78,8 @@ TEST(IntervalMetrics, LateSketchesCompleteTheRecordsInOrder) {
   metrics.add_sketch({2});
   const auto ready = metrics.take_ready();
   ASSERT_EQ(ready.size(), 2u);
-  for (const auto& [record, sketch] : ready) EXPECT_EQ(sketch.at(0), static_cast<double>(record.step));
+  for (const auto& [record, sketch, observation] : ready)
+    EXPECT_EQ(sketch.at(0), static_cast<double>(record.step));
 }
 
 TEST(IntervalMetrics, CheckpointContinuesTheInterval) {

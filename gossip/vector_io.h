@@ -7,6 +7,8 @@
 
 #include "base/state_archive.h"
 #include "kernels/buffer.h"
+#include "kernels/convert.h"
+#include "kernels/vector.h"
 
 namespace gossamer {
 
@@ -25,6 +27,29 @@ inline Result<> copy_bytes(Stream& stream, std::span<const std::byte> from, std:
   enqueue_copy(stream, from, to);
   return stream.finish();
 }
+
+// Exchanges the values of two vectors of the same size.
+class VectorSwap {
+ public:
+  VectorSwap() = default;
+  // `stream` must outlive this object. Throws std::bad_alloc.
+  VectorSwap(Stream& stream, std::size_t size)
+      : stream_(&stream), block_(&stream, std::min(size, kVectorIoBlockBytes / sizeof(float))) {}
+
+  void operator()(std::span<float> first, VectorView second) {
+    for (std::size_t at = 0; at < first.size(); at += block_.size()) {
+      const std::size_t count = std::min(block_.size(), first.size() - at);
+      const std::span<float> block = block_.span().first(count);
+      copy(*stream_, first.subspan(at, count), block);
+      read_view(*stream_, second.subspan(at, count), first.subspan(at, count));
+      write_view(*stream_, block, second.subspan(at, count));
+    }
+  }
+
+ private:
+  Stream* stream_ = nullptr;
+  Buffer<float> block_;
+};
 
 // Appends the bytes of `values` to the record that `to` is writing. A null stream selects host memory.
 template <class T>

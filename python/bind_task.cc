@@ -26,31 +26,53 @@ nb::bytearray to_bytearray(std::span<const T> values) {
   return nb::bytearray(values.data(), values.size_bytes());
 }
 
-using WeightMatrix = nb::ndarray<float, nb::ndim<2>, nb::c_contig, nb::device::cpu>;
+template <class T>
+using PeerMatrix = nb::ndarray<T, nb::ndim<2>, nb::c_contig>;
 
-// The weights and the gradients of one call of TorchModel::compute_gradients(), which Python copies a few
-// peers at a time. Different threads may copy different peers. It is empty after that call.
-struct GradientBatch {
-  std::span<GradientRequest* const> requests;
+// The vectors of the peers of one call of a TorchModel, which Python copies a few peers at a time. Different
+// threads may copy different peers in host memory. It is empty after that call.
+struct PeerBatch {
+  const TorchModel& model;
+  std::vector<std::span<const float>> weights = {};
+  std::vector<std::span<const std::byte>> buffers = {};
+  // Empty in an evaluation.
+  std::vector<std::span<float>> gradients = {};
+  std::vector<std::span<std::byte>> new_buffers = {};
 
-  std::span<GradientRequest* const> rows_of(std::size_t first, const WeightMatrix& matrix) const {
-    if (first + matrix.shape(0) > requests.size() || matrix.shape(1) != requests.front()->model.size())
+  template <class Vector, class T>
+  void read(const std::vector<Vector>& vectors, std::size_t first, const PeerMatrix<T>& matrix) const {
+    check_matrix(vectors, first, matrix);
+    for (std::size_t row = 0; row < matrix.shape(0); ++row)
+      copy(vectors[first + row].data(), matrix.data() + row * matrix.shape(1), matrix.shape(1) * sizeof(T));
+  }
+  template <class Vector, class T>
+  void write(const std::vector<Vector>& vectors, std::size_t first, const PeerMatrix<T>& matrix) const {
+    check_matrix(vectors, first, matrix);
+    for (std::size_t row = 0; row < matrix.shape(0); ++row)
+      copy(matrix.data() + row * matrix.shape(1), vectors[first + row].data(), matrix.shape(1) * sizeof(T));
+  }
+  void clear() {
+    weights.clear();
+    buffers.clear();
+    gradients.clear();
+    new_buffers.clear();
+  }
+
+  template <class Vector, class T>
+  void check_matrix(const std::vector<Vector>& vectors, std::size_t first,
+                    const PeerMatrix<T>& matrix) const {
+    if (vectors.empty() || first + matrix.shape(0) > vectors.size() || matrix.shape(1) != vectors[0].size())
       throw nb::index_error("the matrix does not match these peers");
-    return requests.subspan(first, matrix.shape(0));
+    const bool is_here =
+        model.gpu ? matrix.device_type() == nb::device::cuda::value && matrix.device_id() == model.gpu->index
+                  : matrix.device_type() == nb::device::cpu::value;
+    if (!is_here) throw nb::value_error("the matrix is on another device");
   }
-  void read_weights(std::size_t first, const WeightMatrix& matrix) const {
-    float* row = matrix.data();
-    for (const GradientRequest* request : rows_of(first, matrix)) {
-      std::memcpy(row, request->model.data(), request->model.size_bytes());
-      row += request->model.size();
-    }
-  }
-  void write_gradients(std::size_t first, const WeightMatrix& matrix) const {
-    const float* row = matrix.data();
-    for (GradientRequest* request : rows_of(first, matrix)) {
-      std::memcpy(request->gradient.data(), row, request->gradient.size_bytes());
-      row += request->gradient.size();
-    }
+  void copy(const void* from, void* to, std::size_t bytes) const {
+    if (model.gpu)
+      model.gpu->stream->copy(from, to, bytes);
+    else
+      std::memcpy(to, from, bytes);
   }
 };
 
@@ -60,41 +82,31 @@ class PythonTorchModel final : public TorchModel {
   explicit PythonTorchModel(nb::object model) : model_(std::move(model)) {}
 
   Result<> compute_gradients(std::span<GradientRequest* const> requests) override {
-    std::vector<std::byte> buffers;
+    const auto batch = std::make_shared<PeerBatch>(*this);
     std::vector<std::int64_t> rows;
     std::vector<std::uint64_t> seeds;
     for (const GradientRequest* request : requests) {
-      buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
+      batch->weights.push_back(request->model);
+      batch->buffers.emplace_back(request->buffers);
+      batch->gradients.push_back(request->gradient);
+      batch->new_buffers.push_back(request->buffers);
       rows.insert(rows.end(), request->rows.begin(), request->rows.end());
       seeds.push_back(request->seed);
     }
-    const auto batch = std::make_shared<GradientBatch>(GradientBatch{requests});
-    const Result<> status = call_python([&] {
-      const nb::bytearray updated = to_bytearray<std::byte>(buffers);
+    return call_with(*batch, [&] {
       const auto losses = nb::cast<std::vector<double>>(
-          model_.attr("compute_gradients")(batch, updated, to_bytearray<std::int64_t>(rows), seeds));
-
-      const auto* const new_buffers = reinterpret_cast<const std::byte*>(updated.c_str());
-      for (std::size_t i = 0; i < requests.size(); ++i) {
-        GradientRequest& request = *requests[i];
-        std::copy_n(new_buffers + i * request.buffers.size(), request.buffers.size(),
-                    request.buffers.begin());
-        request.loss = losses.at(i);
-      }
+          model_.attr("compute_gradients")(batch, to_bytearray<std::int64_t>(rows), seeds));
+      for (std::size_t i = 0; i < requests.size(); ++i) requests[i]->loss = losses.at(i);
     });
-    batch->requests = {};
-    return status;
   }
 
   Result<> evaluate(std::span<EvaluationRequest* const> requests) override {
-    constexpr std::size_t kCopiedBytes = 4 << 20;
+    const std::size_t copied_bytes = gpu ? 256 << 20 : 4 << 20;
     const EvaluationRequest& first = *requests.front();
     const std::size_t bytes = first.model.size_bytes() + first.buffers.size();
-    const std::size_t count = std::max<std::size_t>(kCopiedBytes / bytes, 1);
-    for (std::size_t done = 0; done < requests.size(); done += count) {
-      const auto part = requests.subspan(done, std::min(count, requests.size() - done));
-      GOSSAMER_TRY(call_python([&] { evaluate_copies(part); }));
-    }
+    const std::size_t count = std::max<std::size_t>(copied_bytes / bytes, 1);
+    for (std::size_t done = 0; done < requests.size(); done += count)
+      GOSSAMER_TRY(evaluate_copies(requests.subspan(done, std::min(count, requests.size() - done))));
     return {};
   }
 
@@ -107,30 +119,66 @@ class PythonTorchModel final : public TorchModel {
   }
 
  private:
-  void evaluate_copies(std::span<EvaluationRequest* const> requests) {
-    std::vector<float> weights;
-    std::vector<std::byte> buffers;
+  Result<> call_with(PeerBatch& batch, const std::function<void()>& work) {
+    const Result<> status = call_python(work);
+    batch.clear();
+    GOSSAMER_TRY(status);
+    if (gpu) GOSSAMER_TRY(gpu->stream->reached(0));  // reports a failed copy without waiting
+    return {};
+  }
+
+  Result<> evaluate_copies(std::span<EvaluationRequest* const> requests) {
+    const auto batch = std::make_shared<PeerBatch>(*this);
     std::vector<TestRows> samples;
     std::vector<std::uint64_t> seeds;
-    weights.reserve(requests.size() * requests.front()->model.size());
     for (const EvaluationRequest* request : requests) {
-      weights.insert(weights.end(), request->model.begin(), request->model.end());
-      buffers.insert(buffers.end(), request->buffers.begin(), request->buffers.end());
+      batch->weights.push_back(request->model);
+      batch->buffers.push_back(request->buffers);
       samples.push_back(request->samples);
       seeds.push_back(request->seed);
     }
-    auto results = nb::cast<std::vector<std::map<std::string, double>>>(model_.attr("evaluate")(
-        to_bytearray<float>(weights), to_bytearray<std::byte>(buffers), std::move(samples), seeds));
-    for (std::size_t i = 0; i < requests.size(); ++i) {
-      Evaluation& result = requests[i]->result;
-      result.loss = results.at(i).extract("test_loss").mapped();
-      result.accuracy = results[i].extract("accuracy").mapped();
-      result.scalars = std::move(results[i]);
-    }
+    return call_with(*batch, [&] {
+      auto results = nb::cast<std::vector<std::map<std::string, double>>>(
+          model_.attr("evaluate")(batch, std::move(samples), seeds));
+      for (std::size_t i = 0; i < requests.size(); ++i) {
+        Evaluation& result = requests[i]->result;
+        result.loss = results.at(i).extract("test_loss").mapped();
+        result.accuracy = results[i].extract("accuracy").mapped();
+        result.scalars = std::move(results[i]);
+      }
+    });
   }
 
   nb::object model_;
 };
+
+void bind_peer_batch(nb::module_& module) {
+  using Floats = PeerMatrix<float>;
+  using Bytes = PeerMatrix<std::uint8_t>;
+  nb::class_<PeerBatch> batch(module, "PeerBatch", "Each matrix has a row for each peer from ``first`` on.");
+  const auto add = [&batch](const char* name, auto method) {
+    batch.def(name, method, "first"_a, "matrix"_a.noconvert(), nb::call_guard<nb::gil_scoped_release>());
+  };
+  add("read_weights", [](const PeerBatch& self, std::size_t first, const Floats& matrix) {
+    self.read(self.weights, first, matrix);
+  });
+  add("read_buffers", [](const PeerBatch& self, std::size_t first, const Bytes& matrix) {
+    self.read(self.buffers, first, matrix);
+  });
+  add("write_gradients", [](const PeerBatch& self, std::size_t first, const Floats& matrix) {
+    self.write(self.gradients, first, matrix);
+  });
+  add("write_buffers", [](const PeerBatch& self, std::size_t first, const Bytes& matrix) {
+    self.write(self.new_buffers, first, matrix);
+  });
+}
+
+Result<SharedGpu> open_shared_gpu(int index, std::uintptr_t stream) {
+  SharedGpu gpu{.index = index, .options = {.shared = reinterpret_cast<void*>(stream)}, .stream = nullptr};
+  GOSSAMER_TRY_ASSIGN(gpu.options.allocator, make_torch_allocator(index));
+  GOSSAMER_TRY_ASSIGN(gpu.stream, gpu.make_stream());
+  return gpu;
+}
 
 void bind_torch_model(nb::module_& module) {
   using Kind = UntrainedTensor::Kind;
@@ -138,11 +186,7 @@ void bind_torch_model(nb::module_& module) {
       .value("BUFFER", Kind::buffer)
       .value("TEMPORARY_BUFFER", Kind::temporary_buffer)
       .value("FROZEN", Kind::frozen);
-  using WithoutGil = nb::call_guard<nb::gil_scoped_release>;
-  nb::class_<GradientBatch>(module, "GradientBatch", "Each matrix has a row for each peer from ``first`` on.")
-      .def("read_weights", &GradientBatch::read_weights, "first"_a, "matrix"_a.noconvert(), WithoutGil())
-      .def("write_gradients", &GradientBatch::write_gradients, "first"_a, "matrix"_a.noconvert(),
-           WithoutGil());
+  bind_peer_batch(module);
   nb::class_<TorchModel>(module, "TorchModel", "See trainer/torch_task.h.")
       .def_static(
           "create",
@@ -150,6 +194,12 @@ void bind_torch_model(nb::module_& module) {
             return std::make_shared<PythonTorchModel>(std::move(model));
           },
           "model"_a, "Takes the TaskTrainer that computes.")
+      .def(
+          "use_gpu",
+          [](TorchModel& self, int index, std::uintptr_t stream) {
+            self.gpu = value_or_raise(open_shared_gpu(index, stream));
+          },
+          "index"_a, "stream"_a, "Keeps the simulated peers on this GPU, in the order of this CUDA stream.")
       .def(
           "add_parameter",
           [](TorchModel& self, const std::string& name, const TensorShape& shape, const nb::bytes& values) {

@@ -45,7 +45,7 @@ struct StepEnd {
   std::uint64_t bytes_received = 0;
   double loss = 0;
   double loss_weight = 1;
-  std::vector<float> model = {};  // empty unless the curve is evaluated
+  Buffer<float> model = {};  // empty unless the curve is evaluated
 };
 
 // One incarnation of a peer, corresponding to a process in production.
@@ -125,6 +125,7 @@ class Simulation {
  protected:
   Result<> build_network();
   void build_host(Peer& peer);
+  Result<> place_on_gpu(TrainingSetup& setup, SessionOptions& options) const;
   // Creates the peer's coroutine and schedules it.
   virtual Result<> begin(Peer& peer);
   Result<std::unique_ptr<ExchangeSession>> join(Peer& peer, SessionOptions options, Layout layout);
@@ -133,7 +134,7 @@ class Simulation {
   Result<> emulate(const Layout& trained);
   void collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& outcome);
   Duration progress_bound() const;
-  RunSummary summarize(const SimulationOutcome& outcome, const CombinedModel& result) const;
+  RunSummary summarize(const SimulationOutcome& outcome, const CombinedModel& result);
 
   void wake(PeerId id) { schedule(*peers_[id], queue_.now()); }
   void schedule(Peer& peer, Time when);

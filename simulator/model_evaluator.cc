@@ -8,41 +8,35 @@
 #include "trainer/loop_rules.h"
 
 namespace gossamer::sim {
-namespace {
 
-std::vector<double> mean_weights(std::span<const PeerModel> peers) {
-  std::vector<double> mean(peers.front().weights.size());
-  double* const sums = mean.data();
-  for (const PeerModel& peer : peers) {
-    double* sum = sums;
-    for (const float weight : peer.weights) *sum++ += weight;
-  }
+std::vector<double> ModelEvaluator::mean_weights(std::span<const PeerModel> peers) {
+  Buffer<double> sums(&stream(), peers.front().weights.size());
+  for (const PeerModel& peer : peers) widen(stream(), sums.span(), peer.weights, sums.span());
+  const OnHost<double> on_host(&stream(), sums.span());
+  std::vector<double> mean(on_host.span().begin(), on_host.span().end());
   for (double& value : mean) value /= static_cast<double>(peers.size());
   return mean;
 }
 
-double distance_from_mean(std::span<const PeerModel> peers, const std::vector<double>& mean) {
-  double sum = 0;
-  for (const PeerModel& peer : peers) {
-    const double* centre = mean.data();
-    for (const float weight : peer.weights) {
-      const double gap = weight - *centre++;
-      sum += gap * gap;
-    }
-  }
-  return std::sqrt(sum / static_cast<double>(peers.size()));
+void ModelEvaluator::assign(CombinedModel& result, std::vector<float> weights) {
+  result.weights = std::move(weights);
+  result.beside_peers = Buffer<float>(&stream(), result.weights.size());
+  from_host<float>(&stream(), result.weights, result.beside_peers.span());
 }
 
-}  // namespace
+Buffer<float> ModelEvaluator::keep(std::span<const float> weights) {
+  Buffer<float> kept(&stream(), weights.size());
+  copy(stream(), weights, kept.span());
+  return kept;
+}
 
-double CombinedModel::distance_from(std::span<const float> model) const {
-  Stream stream;
-  return std::sqrt(squared_distance(stream, model, weights));
+double ModelEvaluator::distance(const CombinedModel& combined, std::span<const float> model) {
+  return std::sqrt(squared_distance(stream(), model, combined.beside_peers.span()));
 }
 
 Evaluation ModelEvaluator::evaluate_local(const PeerModel& peer, std::uint64_t max_samples) {
   Task& task = has_buffers_ ? *peer.task : *task_;
-  return task.evaluate(stream_, peer.weights, max_samples);
+  return task.evaluate(stream(), peer.weights, max_samples);
 }
 
 // Gives the task the buffers that belong to the average of these peers' models.
@@ -56,15 +50,22 @@ CombinedModel ModelEvaluator::combine(std::span<const PeerModel> peers,
                                       const std::optional<PeerModel>& server) {
   const std::vector<double> mean = mean_weights(peers);
   CombinedModel result;
-  result.consensus_distance = distance_from_mean(peers, mean);
+  assign(result, {mean.begin(), mean.end()});
+  double square = 0;
+  for (const PeerModel& peer : peers) square += std::pow(distance(result, peer.weights), 2);
+  square /= static_cast<double>(peers.size());
+  // Rounding the mean to fp32 has added the square of its error.
+  for (std::size_t i = 0; i < mean.size(); ++i) square -= std::pow(mean[i] - result.weights[i], 2);
+  result.consensus_distance = std::sqrt(std::max(square, 0.));
+
   if (server) {
-    result.weights.assign(server->weights.begin(), server->weights.end());
+    const OnHost<float> weights(&stream(), server->weights);
+    assign(result, {weights.span().begin(), weights.span().end()});
     average_buffers({&*server, 1});
   } else {
-    result.weights.assign(mean.begin(), mean.end());
     average_buffers(peers);
   }
-  result.evaluation = task_->evaluate_combined(stream_, result.weights);
+  result.evaluation = task_->evaluate_combined(stream(), result.beside_peers.span());
   return result;
 }
 

@@ -9,6 +9,7 @@
 #include <vector>
 
 #include "base/memory.h"
+#include "kernels/buffer.h"
 #include "simulator/simulation.h"
 #include "trainer/task.h"
 
@@ -45,35 +46,41 @@ struct PeerModel {
 // The result of a run.
 struct CombinedModel {
   std::vector<float> weights;
+  Buffer<float> beside_peers;  // the same weights, in the memory of the peers' models
   Evaluation evaluation;
   double consensus_distance = 0;  // the root mean square distance of the peers' models from their mean
-
-  double distance_from(std::span<const float> model) const;
 };
 
 class ModelEvaluator {
  public:
   // `task` is one that no peer uses. Only a PyTorch task has buffers, and can evaluate in the middle of a
-  // step, so `has_buffers` lets each peer's task test its model.
-  ModelEvaluator(std::unique_ptr<Task> task, bool has_buffers)
-      : task_(std::move(task)), has_buffers_(has_buffers) {}
+  // step, so with `torch` each peer's task tests its model. The models are then on its GPU, if it has one.
+  ModelEvaluator(std::unique_ptr<Task> task, const TorchModel* torch)
+      : task_(std::move(task)), has_buffers_(torch != nullptr), device_(torch ? torch->device() : nullptr) {}
 
   // Has the buffers of the last combined model.
   Task& task() const { return *task_; }
 
+  // Returns a copy of a peer's weights, in the same memory.
+  Buffer<float> keep(std::span<const float> weights);
   // `max_samples` is as in Task::evaluate().
   Evaluation evaluate_local(const PeerModel& peer, std::uint64_t max_samples);
   // Evaluates the average of the models, or `server` if there is one. REQUIRES: `peers` is not empty.
   CombinedModel combine(std::span<const PeerModel> peers, const std::optional<PeerModel>& server = {});
+  double distance(const CombinedModel& combined, std::span<const float> model);
   // Sets the losses, the evaluations and the consensus distance of `point`, whose step is set.
   void evaluate_point(std::span<const PeerModel> peers, CurvePoint& point);
 
  private:
+  Stream& stream() { return device_ ? *device_ : host_; }
+  std::vector<double> mean_weights(std::span<const PeerModel> peers);
+  void assign(CombinedModel& result, std::vector<float> weights);
   void average_buffers(std::span<const PeerModel> peers);
 
   std::unique_ptr<Task> task_;
   const bool has_buffers_;
-  Stream stream_;
+  Stream* const device_;
+  Stream host_;
 };
 
 }  // namespace gossamer::sim

@@ -11,6 +11,7 @@
 #include "base/check.h"
 #include "base/payload.h"
 #include "base/serial.h"
+#include "transports/device_memory.h"
 
 namespace gossamer::sim {
 namespace {
@@ -27,9 +28,14 @@ bool happens(Random& random, double probability) { return probability > 0 && ran
 
 struct Memory {
   AlignedBuffer<std::byte> owned;
+  std::shared_ptr<std::byte> owned_on_device;
   MemoryView view;
   std::size_t uses = 0;  // in-flight puts that read this memory
   bool retired = false;
+
+  std::uint64_t hash(std::size_t offset, std::size_t size) const {
+    return view.kind == MemoryKind::host ? XXH3_64bits(view.data + offset, size) : 0;
+  }
 };
 
 }  // namespace
@@ -179,7 +185,7 @@ class SimLink final : public Link {
       transfer->target = target->memory;
       transfer->source_offset = put.source_offset;
       transfer->target_offset = put.target_offset;
-      transfer->source_hash = XXH3_64bits(source->memory().data + put.source_offset, put.size);
+      transfer->source_hash = transfer->source->hash(put.source_offset, put.size);
       ++transfer->source->uses;
     }
     ++from_->in_flight[id_];
@@ -242,16 +248,27 @@ class SimFabric final : public Fabric {
   FabricLimits limits() const override {
     return {.put_size_max = std::size_t{1} << 40,
             .puts_in_flight_max = network_.options_.puts_in_flight_max,
-            .device_memory = false,
+            .device_memory = device() != nullptr,
             .reliable = network_.reliable_};
   }
   Traffic traffic() const override { return self_->traffic; }
+  DeviceMemory* device() const override { return network_.device_.get(); }
   std::string address() const override { return pack(self_->peer, self_->incarnation); }
 
   Result<std::unique_ptr<Region>> allocate(std::size_t size) override {
     auto memory = std::make_shared<Memory>();
     memory->owned = AlignedBuffer<std::byte>(size);
     memory->view = {memory->owned.data(), size, MemoryKind::host};
+    return keep(std::move(memory));
+  }
+
+  Result<std::unique_ptr<Region>> allocate_device(std::size_t size) override {
+    const std::shared_ptr<DeviceMemory> device = network_.device_;
+    if (!device) return Fabric::allocate_device(size);
+    GOSSAMER_TRY_ASSIGN(std::byte* const data, device->allocate(size));
+    auto memory = std::make_shared<Memory>();
+    memory->owned_on_device.reset(data, [device](std::byte* unused) { device->release(unused); });
+    memory->view = {data, size, MemoryKind::cuda};
     return keep(std::move(memory));
   }
 
@@ -436,16 +453,26 @@ void Network::launch(std::shared_ptr<Transfer> transfer) {
   wires_.send(std::move(transfer));
 }
 
+void Network::write_data(const Transfer& transfer) {
+  const MemoryView from = transfer.source->view;
+  const MemoryView to = transfer.target->view;
+  const std::byte* const source = from.data + transfer.source_offset;
+  std::byte* const target = to.data + transfer.target_offset;
+  if (from.kind == MemoryKind::host && to.kind == MemoryKind::host)
+    std::memcpy(target, source, transfer.written_bytes());
+  else if (device_status_)
+    device_status_ = device_->copy(source, target, transfer.written_bytes());
+}
+
 // Writes a message's data and delivers its notification, and schedules the completion of a put.
 void Network::land(const std::shared_ptr<Transfer>& transfer) {
   --in_flight_;
   if (transfer->over) return;
   const bool reachable = transfer->to->alive && endpoints_[transfer->to->peer] == transfer->to;
   if (transfer->source) {
-    const std::byte* bytes = transfer->source->view.data + transfer->source_offset;
-    if (XXH3_64bits(bytes, transfer->size) != transfer->source_hash) ++sources_modified_;
-    if (reachable && !transfer->target->retired)
-      std::memcpy(transfer->target->view.data + transfer->target_offset, bytes, transfer->written_bytes());
+    if (transfer->source->hash(transfer->source_offset, transfer->size) != transfer->source_hash)
+      ++sources_modified_;
+    if (reachable && !transfer->target->retired) write_data(*transfer);
   }
   if (!transfer->lost)
     deliver(transfer->to->peer, transfer->to->incarnation, transfer->notification, transfer->counted_bytes());

@@ -51,6 +51,11 @@ class Network {
   // Charges payloads the bytes of a larger model. Notifications are not scaled.
   void emulate(const EmulatedPayloads& payloads) { emulated_ = payloads; }
 
+  // Lets the fabrics allocate memory on this GPU. Call it before make_fabric().
+  void use_device(std::shared_ptr<DeviceMemory> device) { device_ = std::move(device); }
+  // The first failure of a copy on that GPU.
+  const Result<>& device_status() const { return device_status_; }
+
   // Sets how long a connection over a broken link takes to fail.
   void set_link_timeout(Duration timeout) { link_timeout_ = timeout; }
 
@@ -67,7 +72,8 @@ class Network {
   std::size_t links(PeerId peer) const;
   // Number of puts and notifications in flight.
   std::uint64_t in_flight() const { return in_flight_; }
-  // Number of source buffers modified during a put. A nonzero value indicates a transport bug.
+  // Number of source buffers modified during a put. A nonzero value indicates a transport bug. Those on a
+  // GPU are not checked.
   std::uint64_t sources_modified() const { return sources_modified_; }
 
  private:
@@ -88,12 +94,15 @@ class Network {
   void launch(std::shared_ptr<Transfer> transfer);
   void draw_loss(Transfer& transfer, Path& way);
   void draw_delays(Transfer& transfer, Path& way);
+  void write_data(const Transfer& transfer);
   void land(const std::shared_ptr<Transfer>& transfer);
   void end(Transfer& transfer);
   void abandon(Endpoint& endpoint);
   void deliver(PeerId to, std::uint64_t incarnation, std::span<const std::byte> notification,
                std::uint64_t bytes);
 
+  std::shared_ptr<DeviceMemory> device_;
+  Result<> device_status_;
   EventQueue& queue_;
   const NetworkOptions& options_;
   std::optional<EmulatedPayloads> emulated_;

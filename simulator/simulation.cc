@@ -21,6 +21,7 @@
 #include "simulator/outcome.h"
 #include "simulator/preparation.h"
 #include "topologies/topology_spec.h"
+#include "transports/device_memory.h"
 
 namespace gossamer::sim {
 namespace {
@@ -180,7 +181,10 @@ Result<> Simulation::compose() {
   GOSSAMER_TRY(build_network());
   const std::size_t n = topology_->peer_count();
   TaskFactory::Inputs inputs{.data = setup_.data, .peers_in_process = n};
-  if (setup_.torch && run_.check_memory) {
+  if (const SharedGpu* const gpu = setup_.gpu()) {
+    GOSSAMER_TRY_ASSIGN(auto memory, make_cuda_memory({.device = gpu->index}));
+    network_->use_device(std::move(memory));
+  } else if (setup_.torch && run_.check_memory) {
     // The model, its gradient and the outcome's copy. What the exchange adds depends on the algorithm.
     constexpr double kBytesPerParameterMin = 3 * sizeof(float);
     const std::size_t parameters = setup_.torch->layout.size();
@@ -194,7 +198,7 @@ Result<> Simulation::compose() {
   }
   GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, n, std::move(inputs)));
   GOSSAMER_TRY_ASSIGN(std::unique_ptr<Task> spare_task, tasks_->make(0));
-  evaluator_.emplace(std::move(spare_task), setup_.torch != nullptr);
+  evaluator_.emplace(std::move(spare_task), setup_.torch);
   for (PeerId id = 0; id < n; ++id) {
     peers_.push_back(std::make_unique<Peer>(id, 1));
     GOSSAMER_TRY(begin(*peers_.back()));
@@ -214,6 +218,16 @@ void Simulation::build_host(Peer& peer) {
                                            [this, &peer](Duration length) { sleep(peer, length); });
 }
 
+Result<> Simulation::place_on_gpu(TrainingSetup& setup, SessionOptions& options) const {
+  const SharedGpu* const gpu = setup_.gpu();
+  if (gpu == nullptr) return {};
+  setup.device = gpu->index;
+  GOSSAMER_TRY_ASSIGN(setup.stream, gpu->make_stream());
+  options.allocator = gpu->options.allocator;
+  options.shared_stream = gpu->options.shared;
+  return {};
+}
+
 Result<> Simulation::begin(Peer& peer) {
   build_host(peer);
   const TrainerOptions& training = run_.trainer;
@@ -226,6 +240,8 @@ Result<> Simulation::begin(Peer& peer) {
                       .throttle = std::make_unique<SimThrottle>(*this, peer),
                       .defers_gradients = setup_.torch != nullptr};
   if (!setup_.out.empty()) setup.consensus_observer = consensus_observer();  // only records need it
+  SessionOptions session{.rank = peer.id};
+  GOSSAMER_TRY(place_on_gpu(setup, session));
   GOSSAMER_TRY_ASSIGN(setup.task, tasks_->make(peer.id));
   if (peers_.size() == 1) GOSSAMER_TRY(emulate(setup.task->layout()));
   if (peers_.size() == 1 && past_.empty())
@@ -239,13 +255,13 @@ Result<> Simulation::begin(Peer& peer) {
     return observer_.wrap_optimizer(peer, std::move(optimizer));
   };
   peer.training = std::make_unique<TrainingPeer>(run_, std::move(setup), *peer.clock, log_);
-  peer.fiber = std::make_unique<Fiber>([this, &peer] {
+  peer.fiber = std::make_unique<Fiber>([this, &peer, session] {
     bool is_on_network = peer.incarnation > 1;
     const auto join_run = [&](SessionOptions options, Layout layout) {
       is_on_network = true;
       return join(peer, std::move(options), std::move(layout));
     };
-    const auto result = unless_out_of_memory([&] { return peer.training->run({.rank = peer.id}, join_run); });
+    const auto result = unless_out_of_memory([&] { return peer.training->run(session, join_run); });
     // A peer that fails while it allocates its model has no link to cut, and no results.
     if (result || is_on_network) {
       ended(peer, result);
@@ -305,6 +321,9 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
                  .may_have_slow_links =
                      has_low_bandwidth(setup_.network, enlarged_ * static_cast<double>(layout.size())),
                  .simulates_hosts = setup_.network.describes_hosts()};
+  if (const SharedGpu* const gpu = setup_.gpu()) {
+    GOSSAMER_TRY_ASSIGN(env.stream, gpu->make_stream());
+  }
   peer.fabric = env.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)
@@ -417,7 +436,7 @@ void Simulation::keep_step_end(Peer& peer) {
          .bytes_received = peer.outcome.bytes_received + totals.bytes_received,
          .loss = now.loss,
          .loss_weight = now.loss_weight};
-  if (setup_.evaluate_curve) end.model.assign(now.weights.begin(), now.weights.end());
+  if (setup_.evaluate_curve) end.model = evaluator_->keep(now.weights);
   peer.recent_loss.end_interval();
 }
 
@@ -444,7 +463,7 @@ bool Simulation::combine_step_ends() {
     point.seconds = std::max(point.seconds, end.seconds);
     point.bytes_per_peer += static_cast<double>(end.bytes_sent);
     point.bytes_received_per_peer += static_cast<double>(end.bytes_received);
-    models.push_back({end.model, &peer->training->task(), end.loss, end.loss_weight});
+    models.push_back({end.model.span(), &peer->training->task(), end.loss, end.loss_weight});
   }
   point.bytes_per_peer /= static_cast<double>(models.size());
   point.bytes_received_per_peer /= static_cast<double>(models.size());
@@ -501,20 +520,22 @@ void Simulation::collect_peer(Peer& peer, bool is_at_rest, SimulationOutcome& ou
     outcome.seconds = std::max(outcome.seconds, result.finished_s);
     outcome.view = std::max(outcome.view, session->group().view());
   }
-  const std::span<const float> model = peer.training->local_model();
   const std::optional<Evaluation>& known = peer.training->final_evaluation();
   const Evaluation evaluation = known ? *known : evaluator_->evaluate_local(peer.view(), 0);
   result.loss = evaluation.loss;
   result.accuracy = evaluation.accuracy;
   result.scalars = evaluation.scalars;
   result.peak_memory = network_->peak_memory(peer.id);
+  outcome.peers.push_back(result);
+  if (setup_.gpu() != nullptr) return;
+  const std::span<const float> model = peer.training->local_model();
   outcome.models_hash = mix_seed(outcome.models_hash, XXH3_64bits(model.data(), model.size_bytes()));
   outcome.models.emplace_back(model.begin(), model.end());
-  outcome.peers.push_back(result);
 }
 
 Result<SimulationOutcome> Simulation::collect_results() {
   GOSSAMER_TRY(status_);
+  GOSSAMER_TRY(network_->device_status());
   SimulationOutcome outcome;
   outcome.events = queue_.executed();
   outcome.trace_hash = queue_.trace().hash();
@@ -551,14 +572,14 @@ Result<SimulationOutcome> Simulation::collect_results() {
   return outcome;
 }
 
-RunSummary Simulation::summarize(const SimulationOutcome& outcome, const CombinedModel& result) const {
+RunSummary Simulation::summarize(const SimulationOutcome& outcome, const CombinedModel& result) {
   const std::vector<const Peer*> peers = present();
   std::vector<PeerSummary> summaries;
   for (const Peer* peer : peers) {
     PeerSummary& one = summaries.emplace_back(peer->training->summary());
     one.loss = peer->outcome.loss;
     one.accuracy = peer->outcome.accuracy;
-    one.distance = result.distance_from(peer->model());
+    one.distance = evaluator_->distance(result, peer->model());
   }
   const double parameters = enlarged_ * static_cast<double>(evaluator_->task().layout().size());
   RunSummary summary = summarize_run(run_, *topology_, static_cast<std::size_t>(std::llround(parameters)),

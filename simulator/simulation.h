@@ -62,6 +62,9 @@ struct SimulationSetup {
   // Test hook that wraps each mixer. The observer sees the wrapper.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
   Observer* observer = nullptr;  // optional; not owned
+
+  // Null if the peers' state is in host memory.
+  const SharedGpu* gpu() const { return torch && torch->gpu ? &*torch->gpu : nullptr; }
 };
 
 // Has each peer at the end of `step`, and the time of the last one. Asynchronous peers are all taken at the
@@ -120,7 +123,7 @@ struct SimulationOutcome {
   std::vector<CurvePoint> curve;
   RunSummary summary;                      // as in summary.json; `ended` is false after an error
   std::optional<Error> error;              // the first failure, prefixed with its rank
-  std::vector<std::vector<float>> models;  // final models
+  std::vector<std::vector<float>> models;  // final models, unless they are on a GPU
 };
 
 // Runs the simulation on the engine. Fails on an invalid configuration or unreadable input, and if `torch` or

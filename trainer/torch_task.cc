@@ -7,12 +7,49 @@
 #include <utility>
 
 #include "base/check.h"
+#include "kernels/buffer.h"
 #include "trainer/batches.h"
 
 namespace gossamer {
 namespace {
 
 constexpr double kNoResult = std::numeric_limits<double>::quiet_NaN();
+
+// The bytes of one peer's buffers. On a GPU, the host gets a copy only when it asks for one.
+class PeerBuffers {
+ public:
+  explicit PeerBuffers(const TorchModel& model) : device_(model.device()) {
+    for (const TorchModel::UntrainedValues& tensor : model.untrained) {
+      if (tensor.kind == UntrainedTensor::Kind::frozen) continue;
+      GOSSAMER_CHECK(tensor.dtype != "F32" || on_host_.size() % sizeof(float) == 0,
+                     "F32 buffers must come first");
+      on_host_.append_range(tensor.bytes);
+    }
+    if (device_ != nullptr) on_device_ = Buffer<std::byte>(device_, on_host_.size());
+  }
+
+  // The caller may change these until the next expect_change().
+  std::span<std::byte> on_host() {
+    if (std::exchange(is_device_newer_, false)) {
+      device_->download(on_device_.span().data(), on_host_.data(), on_host_.size());
+      (void)device_->finish().has_value();  // PyTorch's next call meets the same error
+    }
+    return on_host_;
+  }
+  std::span<std::byte> for_pass() {
+    if (device_ == nullptr) return on_host_;
+    if (!is_device_newer_) from_host<std::byte>(device_, on_host_, on_device_.span());
+    return on_device_.span();
+  }
+  // Says that a pass will change the result of for_pass().
+  void expect_change() { is_device_newer_ = device_ != nullptr; }
+
+ private:
+  DeviceStream* const device_;
+  std::vector<std::byte> on_host_;
+  Buffer<std::byte> on_device_;
+  bool is_device_newer_ = false;
+};
 
 class TorchTask final : public Task {
  public:
@@ -22,14 +59,8 @@ class TorchTask final : public Task {
         data_(std::move(data)),
         batches_(data_->batches(peer)),
         peer_(peer),
-        mixes_models_(mixes_models) {
-    for (const TorchModel::UntrainedValues& tensor : peers_->model().untrained) {
-      if (tensor.kind == UntrainedTensor::Kind::frozen) continue;
-      GOSSAMER_CHECK(tensor.dtype != "F32" || buffers_.size() % sizeof(float) == 0,
-                     "F32 buffers must come first");
-      buffers_.insert(buffers_.end(), tensor.bytes.begin(), tensor.bytes.end());
-    }
-  }
+        mixes_models_(mixes_models),
+        buffers_(peers_->model()) {}
   ~TorchTask() override {
     peers_->withdraw(request_);
     if (evaluation_) peers_->withdraw(*evaluation_);
@@ -51,7 +82,8 @@ class TorchTask final : public Task {
                         std::span<float> gradient) override {
     GOSSAMER_CHECK(!is_requested_, "the previous gradient has not been fetched");
     request_.model = model;
-    request_.buffers = buffers_;
+    request_.buffers = buffers_.for_pass();
+    buffers_.expect_change();
     const std::span<const std::uint32_t> rows = batches_.at(step);
     request_.rows.assign(rows.begin(), rows.end());
     request_.seed = data_->batch_seed(peer_, step);
@@ -63,8 +95,9 @@ class TorchTask final : public Task {
 
   double loss_and_gradient(Stream& stream, std::span<const float> model, std::uint64_t step,
                            std::span<float> gradient, StepObserver* observer) override {
-    GOSSAMER_CHECK(stream.kind() == MemoryKind::host && observer == nullptr,
-                   "a PyTorch task requires a host stream, and has no hooks");
+    GOSSAMER_CHECK((stream.kind() != MemoryKind::host) == peers_->model().gpu.has_value(),
+                   "the stream must be on the device of the PyTorch task");
+    GOSSAMER_CHECK(observer == nullptr, "a PyTorch task has no hooks");
     if (!is_requested_) request_gradient(model, step, gradient);
     peers_->complete(request_);
     is_requested_ = false;
@@ -87,11 +120,12 @@ class TorchTask final : public Task {
 
   std::vector<UntrainedTensor> untrained_tensors() override {
     std::vector<UntrainedTensor> tensors;
+    const std::span<std::byte> buffers = buffers_on_host();
     std::size_t offset = 0;
     for (TorchModel::UntrainedValues& tensor : peers_->model().untrained) {
       std::span<std::byte> bytes = tensor.bytes;
       if (tensor.kind != UntrainedTensor::Kind::frozen) {
-        bytes = std::span(buffers_).subspan(offset, bytes.size());
+        bytes = buffers.subspan(offset, bytes.size());
         offset += bytes.size();
       }
       tensors.push_back({tensor.name, tensor.dtype, tensor.shape, tensor.kind, bytes});
@@ -100,15 +134,24 @@ class TorchTask final : public Task {
   }
 
   std::vector<std::size_t> averaged_buffers() override {
-    if (!mixes_models_ || buffers_.empty()) return {};
-    return peers_->averaged_buffers(buffers_);
+    if (!mixes_models_) return {};
+    const std::span<const std::byte> buffers = buffers_on_host();
+    return buffers.empty() ? std::vector<std::size_t>() : peers_->averaged_buffers(buffers);
   }
 
  private:
+  // A simulation looks at a peer in the middle of its step, when its pass may be yet to come.
+  std::span<std::byte> buffers_on_host() {
+    const std::span<std::byte> bytes = buffers_.on_host();
+    if (is_requested_) buffers_.expect_change();
+    return bytes;
+  }
+
   void post_evaluation(std::span<const float> model, TestRows samples) {
     if (evaluation_) peers_->withdraw(*evaluation_);  // another peer's failure has left it behind
     const Evaluation unknown{kNoResult, kNoResult, samples.count};
-    evaluation_ = EvaluationRequest{model, buffers_, std::move(samples), data_->test_seed(peer_), unknown};
+    evaluation_ =
+        EvaluationRequest{model, buffers_.for_pass(), std::move(samples), data_->test_seed(peer_), unknown};
     peers_->post(*evaluation_);
   }
 
@@ -122,7 +165,7 @@ class TorchTask final : public Task {
   Batches batches_;
   PeerId peer_;
   bool mixes_models_;
-  std::vector<std::byte> buffers_;
+  PeerBuffers buffers_;
   GradientRequest request_;
   bool is_requested_ = false;
   std::optional<EvaluationRequest> evaluation_;  // until it is fetched

@@ -1,8 +1,8 @@
 // The task `pytorch`: a user's model, loss function and data, which stay in the Python package.
 //
-// The weights, the optimizer and the exchange are those of the built-in trainer, in host memory. PyTorch only
-// computes gradients and evaluations, on the model's device. One call of it serves all peers of this process
-// that have announced their arguments with Task::request_gradient() or Task::request_evaluation().
+// The weights, the optimizer and the exchange are those of the built-in trainer, on TorchModel::gpu or in
+// host memory. PyTorch only computes gradients and evaluations. One call of it serves all peers of this
+// process that have announced their arguments with Task::request_gradient() or Task::request_evaluation().
 //
 // Not thread-safe.
 #pragma once
@@ -11,16 +11,27 @@
 #include <cstdint>
 #include <functional>
 #include <memory>
+#include <optional>
 #include <span>
 #include <string>
 #include <vector>
 
 #include "base/ids.h"
 #include "base/result.h"
+#include "kernels/cuda/cuda.h"
 #include "trainer/task.h"
 #include "trainer/torch_data.h"
 
 namespace gossamer {
+
+// A GPU on which all peers of a simulation work in the order of PyTorch's stream.
+struct SharedGpu {
+  int index = 0;
+  CudaStreamOptions options;
+  std::unique_ptr<DeviceStream> stream;  // for the work that belongs to no peer
+
+  Result<std::unique_ptr<DeviceStream>> make_stream() const { return make_cuda_stream(index, options); }
+};
 
 // One peer's forward and backward pass.
 struct GradientRequest {
@@ -56,9 +67,14 @@ class TorchModel {
   // Both set the results of all `requests`, which have the same number of samples.
   virtual Result<> compute_gradients(std::span<GradientRequest* const> requests) = 0;
   virtual Result<> evaluate(std::span<EvaluationRequest* const> requests) = 0;
-  // See Task::averaged_buffers().
+  // See Task::averaged_buffers(). These `buffers` are in host memory.
   virtual Result<std::vector<std::size_t>> averaged_buffers(std::span<const std::byte> buffers) = 0;
 
+  // Null unless there is a `gpu`.
+  DeviceStream* device() const { return gpu ? gpu->stream.get() : nullptr; }
+
+  // If set, it holds the models, buffers and gradients of all requests.
+  std::optional<SharedGpu> gpu;
   Layout layout;               // the trainable parameters
   std::vector<float> weights;  // their initial values
   // The `buffers` of a request are the bytes of these tensors in this order, without the frozen parameters.

@@ -10,6 +10,7 @@
 
 #include <cstddef>
 #include <memory>
+#include <optional>
 #include <string>
 #include <vector>
 
@@ -47,6 +48,10 @@ struct CudaStreamOptions {
   std::shared_ptr<DeviceAllocator> allocator = {};  // default: the driver
   std::string driver = cuda::kDriverLibrary;
   bool high_priority = false;  // its kernels start before the waiting blocks of ordinary streams
+  // An existing CUDA stream that gets the work instead of a new one. The peers of a simulation share one,
+  // but each has its own memory and errors. Calls that would poll the GPU then wait for it, so that its speed
+  // decides no result.
+  std::optional<cuda::StreamHandle> shared = {};
 };
 
 // Creates a stream on a GPU. Errors: unsupported; invalid_argument if there is no such device.

@@ -69,24 +69,30 @@ class CudaStream final : public DeviceStream {
       if (event != nullptr) (void)api_.cuEventDestroy_v2(event);
     for (const EventHandle event : marks_) (void)api_.cuEventDestroy_v2(event);
     for (const EventHandle event : spare_events_) (void)api_.cuEventDestroy_v2(event);
-    if (stream_ != nullptr) (void)api_.cuStreamDestroy_v2(stream_);
+    if (stream_ != nullptr && !is_borrowed_) (void)api_.cuStreamDestroy_v2(stream_);
   }
 
   Result<> open(const CudaStreamOptions& options) {
     constexpr int kHighestPriority = -100;  // the driver clamps it to the device's range
     const Scope scope = enter();
     GOSSAMER_TRY_ASSIGN(kernels_, load_kernels(context_));
-    record(api_.cuStreamCreateWithPriority(&stream_, kStreamNonBlocking,
-                                           options.high_priority ? kHighestPriority : 0),
-           "creating a stream");
+    if (options.shared) {
+      stream_ = *options.shared;
+      is_borrowed_ = true;
+      staging_size_ = 2 * kStagedDownloadMax;  // there may be thousands of these objects
+    } else {
+      record(api_.cuStreamCreateWithPriority(&stream_, kStreamNonBlocking,
+                                             options.high_priority ? kHighestPriority : 0),
+             "creating a stream");
+    }
     record(api_.cuEventCreate(&mark_, kEventDisableTiming), "creating an event");
     record(api_.cuEventCreate(&diverted_, kEventDisableTiming), "creating an event");
     record(api_.cuEventCreate(&begin_, 0), "creating an event");
     record(api_.cuEventCreate(&end_, 0), "creating an event");
     GOSSAMER_TRY(status_);
     pool_.emplace(context_, stream_, options.allocator);
-    GOSSAMER_TRY_ASSIGN(staging_, pool_->allocate_pinned(kStagingSize + sizeof(device::Status)));
-    flags_ = new (staging_ + kStagingSize) device::Status;
+    GOSSAMER_TRY_ASSIGN(staging_, pool_->allocate_pinned(staging_size_ + sizeof(device::Status)));
+    flags_ = new (staging_ + staging_size_) device::Status;
     return {};
   }
 
@@ -97,7 +103,8 @@ class CudaStream final : public DeviceStream {
   }
   Mark mark() override {
     const Scope scope = enter();
-    if (!busy_ && !shared_) return reached_;
+    if (is_borrowed_) synchronize();
+    if (is_borrowed_ || (!busy_ && !shared_)) return reached_;
     marks_.push_back(take_event());
     record(api_.cuEventRecord(marks_.back(), stream_), "recording an event");
     return reached_ + marks_.size();
@@ -120,7 +127,8 @@ class CudaStream final : public DeviceStream {
   }
   bool idle() override {
     const Scope scope = enter();
-    if (!busy_ && !shared_) return true;
+    if (is_borrowed_) synchronize();
+    if (is_borrowed_ || (!busy_ && !shared_)) return true;
     const Status status = api_.cuStreamQuery(stream_);
     if (status != kNotReady) completed(status);
     return status != kNotReady;
@@ -148,6 +156,7 @@ class CudaStream final : public DeviceStream {
 
   std::function<bool()> watch(void* other) override {
     const Scope scope = enter();
+    if (is_borrowed_) record(context_.synchronize(other), "running the caller's work");
     const std::shared_ptr<EventHandle> event(new EventHandle(take_event()), [this](EventHandle* unused) {
       const std::lock_guard lock(mutex_);
       spare_events_.push_back(*std::unique_ptr<EventHandle>(unused));
@@ -182,7 +191,7 @@ class CudaStream final : public DeviceStream {
   void upload(const void* host, void* device, std::size_t size) override {
     if (size == 0) return;
     const Scope scope = enter();
-    if (size <= kStagingSize) return copy(std::memcpy(take_staging(size), host, size), device, size);
+    if (size <= staging_size_) return copy(std::memcpy(take_staging(size), host, size), device, size);
     copy(host, device, size);
     synchronize();
   }
@@ -264,11 +273,11 @@ class CudaStream final : public DeviceStream {
 
   bool is_busy(void* other) const override {
     const ContextScope scope(context_);
-    return api_.cuStreamQuery(other) == kNotReady;
+    return (is_borrowed_ ? context_.synchronize(other) : api_.cuStreamQuery(other)) == kNotReady;
   }
 
  private:
-  static constexpr std::size_t kStagingSize = std::size_t{1} << 20, kStagedDownloadMax = 64 << 10;
+  static constexpr std::size_t kStagedDownloadMax = 64 << 10;
 
   // The training thread may copy vectors while the engine thread uses the stream.
   struct Scope {
@@ -301,6 +310,7 @@ class CudaStream final : public DeviceStream {
   }
 
   void order(StreamHandle earlier, StreamHandle later) {
+    if (earlier == later) return;
     const Scope scope = enter();
     if (later == stream_) busy_ = follows_ = true;
     record(api_.cuEventRecord(mark_, earlier), "ordering streams");
@@ -316,7 +326,7 @@ class CudaStream final : public DeviceStream {
   }
 
   std::byte* take_staging(std::size_t size) {
-    if (size > kStagingSize - staged_) synchronize();
+    if (size > staging_size_ - staged_) synchronize();
     return staging_ + std::exchange(staged_, staged_ + (size + 63) / 64 * 64);
   }
 
@@ -363,6 +373,7 @@ class CudaStream final : public DeviceStream {
   std::recursive_mutex mutex_;
   const KernelTable* kernels_ = nullptr;
   StreamHandle stream_ = nullptr;
+  bool is_borrowed_ = false;               // see CudaStreamOptions::shared
   EventHandle mark_ = nullptr;             // for order()
   EventHandle diverted_ = nullptr;         // the end of the last divert()
   std::optional<StreamHandle> diversion_;  // set during divert()
@@ -380,6 +391,7 @@ class CudaStream final : public DeviceStream {
   std::map<std::string, const std::byte*> constants_;
   std::span<std::byte> constant_space_;
   std::byte* staging_ = nullptr;
+  std::size_t staging_size_ = std::size_t{1} << 20;
   std::size_t staged_ = 0;  // bytes of staging_ in use
   std::vector<Download> downloads_;
   Result<> status_;  // the first error

@@ -201,11 +201,14 @@ Result<> Worker::join() {
   log_limits_of_membership(env_, *connection_);
   job_stop_->watch(output_dir());
   if (options_.session.device) {
-    gpu_claim_ = std::make_unique<GpuClaim>(*options_.session.device, identity_->job_id(), env_.log);
-    GOSSAMER_TRY_ASSIGN(auto stream,
-                        make_cuda_stream(*options_.session.device, {options_.session.allocator}));
+    const int device = *options_.session.device;
+    GOSSAMER_TRY_ASSIGN(auto stream, make_cuda_stream(device, {.allocator = options_.session.allocator,
+                                                               .shared = options_.session.shared_stream}));
     model_->set_device(std::move(stream));
-    if (!env_.config.simulated) GOSSAMER_TRY(reporter_->device_timer().enable(*options_.session.device));
+    if (!env_.config.simulated) {
+      gpu_claim_ = std::make_unique<GpuClaim>(device, identity_->job_id(), env_.log);
+      GOSSAMER_TRY(reporter_->device_timer().enable(device));
+    }
   }
   metrics_->start();
   return {};

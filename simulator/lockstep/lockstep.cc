@@ -74,6 +74,7 @@ class LockstepRun {
   std::size_t peer_count() const { return threads_->peers(); }
   LockstepPeer& peer_at(PeerId rank) const { return *cohort_->peers[rank]; }
   std::vector<PeerModel> models() const;
+  Vector vector_of(LockstepPeer& peer) const;
   Result<> torch_status() const { return torch_ ? torch_->status() : Result<>(); }
 
   const SimulationSetup& setup_;
@@ -166,14 +167,22 @@ Result<> LockstepRun::create_peers() {
   GOSSAMER_TRY_ASSIGN(tasks_, TaskFactory::create(run_, peers, inputs));
   const Split& data = tasks_->data();
   GOSSAMER_TRY_ASSIGN(std::unique_ptr<Task> spare_task, tasks_->make(0));
-  const Task& task = evaluator_.emplace(std::move(spare_task), torch_ != nullptr).task();
+  const Task& task = evaluator_.emplace(std::move(spare_task), setup_.torch).task();
   const Layout& layout = task.layout();
   length_ = run_length(run_.trainer, peers, data.train ? data.train->samples : 0, task.steps_per_epoch());
 
-  std::vector<float> model(layout.size());
-  task.initialize(run_.seeds.model, model);
+  if (const SharedGpu* const gpu = setup_.gpu()) {
+    GOSSAMER_TRY_ASSIGN(std::unique_ptr<DeviceStream> stream, gpu->make_stream());
+    threads_.emplace(peers, std::move(stream));
+  } else {
+    threads_.emplace(peers, layout.size(), setup_.threads > 0 ? setup_.threads : usable_cores());
+  }
+  std::vector<float> initial(layout.size());
+  task.initialize(run_.seeds.model, initial);
+  Buffer<float> buffer(&threads_->stream(0), layout.size());
+  const std::span<float> model = buffer.span();
+  from_host<float>(&threads_->stream(0), initial, model);
   buffers_.emplace(run_, *topology_, layout);
-  threads_.emplace(peers, layout.size(), setup_.threads > 0 ? setup_.threads : usable_cores());
   rounds_.emplace(run_, *topology_, *buffers_, *threads_);
   GOSSAMER_TRY(rounds_->start(layout, model));
   const auto warn = [this](const std::string& warning) { warn_once(warning); };
@@ -351,8 +360,8 @@ Result<> LockstepRun::record() {
               .staleness = rounds_->staleness(rank)};
     if (has_corrections) record.correction_norm = std::sqrt(rounds_->norms(rank).squared_norm());
     peer.end_interval(record);
-    SketchQueue sketches(nullptr);
-    GOSSAMER_TRY(sketches.push(std::span(peer.model()), mix_seed(run_.seeds.exchange, step_)));
+    SketchQueue sketches(threads_->is_on_host() ? nullptr : &threads_->stream(rank));
+    GOSSAMER_TRY(sketches.push(vector_of(peer), mix_seed(run_.seeds.exchange, step_)));
     GOSSAMER_TRY_ASSIGN(SketchQueue::Sketches ready, sketches.take(/*wait=*/true));
     records[rank].sketch = std::move(ready.front());
     return {};
@@ -392,6 +401,12 @@ std::vector<PeerModel> LockstepRun::models() const {
   return all;
 }
 
+Vector LockstepRun::vector_of(LockstepPeer& peer) const {
+  const SharedGpu* const gpu = setup_.gpu();
+  if (gpu == nullptr) return peer.model();
+  return {peer.model().data(), peer.model().size(), MemoryKind::cuda, *gpu->options.shared};
+}
+
 Result<> LockstepRun::save_model(const std::string& file, Task& task, std::span<const float> weights) const {
   TensorSource tensors = model_file_tensors(task, weights);
   tensors.metadata = {{"algorithm", run_.algorithm}, {"run", run_.name}};
@@ -399,8 +414,10 @@ Result<> LockstepRun::save_model(const std::string& file, Task& task, std::span<
 }
 
 Result<> LockstepRun::save_local_models() {
-  return threads_->for_each([this](PeerId rank) {
-    return save_model(model_file_name(rank), peer_at(rank).task(), peer_at(rank).model());
+  return threads_->for_each([this](PeerId rank) -> Result<> {
+    const OnHost<float> weights(&threads_->stream(rank), peer_at(rank).model());
+    GOSSAMER_TRY(threads_->stream(rank).finish());
+    return save_model(model_file_name(rank), peer_at(rank).task(), weights.span());
   });
 }
 
@@ -415,6 +432,8 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
   outcome.consensus_distance = result.consensus_distance;
   outcome.curve = report_->curve();
 
+  std::vector<double> distances;
+  for (const PeerModel& peer : all) distances.push_back(evaluator_->distance(result, peer.weights));
   std::vector<PeerSummary> summaries(peer_count());
   const auto summarize = [&](PeerId rank, const Evaluation& evaluation) {
     summaries[rank] = {.peer = rank,
@@ -423,7 +442,7 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
                        .samples = peer_at(rank).task().samples(),
                        .loss = evaluation.loss,
                        .accuracy = evaluation.accuracy,
-                       .distance = result.distance_from(peer_at(rank).model()),
+                       .distance = distances[rank],
                        .scalars = evaluation.scalars};
     report_->add_costs(summaries[rank]);
   };
@@ -456,7 +475,8 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
                         report_->finish(std::move(summaries), result.evaluation, server));
     outcome.summary.speedup_estimate = written.speedup_estimate;
   }
-  for (const auto& peer : cohort_->peers) outcome.models.push_back(std::move(peer->model()));
+  if (threads_->is_on_host())
+    for (const PeerModel& peer : all) outcome.models.emplace_back(std::from_range, peer.weights);
   return {};
 }
 

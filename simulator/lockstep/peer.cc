@@ -5,6 +5,7 @@
 #include <utility>
 
 #include "base/random.h"
+#include "kernels/vector.h"
 #include "runtime/coordination/statistics/routes.h"
 #include "runtime/group/data_plane/data_plane.h"
 #include "trainer/loop_rules.h"
@@ -19,21 +20,24 @@ LockstepPeer::LockstepPeer(const Cohort& cohort, PeerId rank, std::unique_ptr<Ta
       stream_(stream),
       task_(std::move(task)),
       optimizer_(std::move(optimizer)),
-      model_(model.begin(), model.end()),
+      model_(&stream, model.size()),
       trainer_(*task_, *optimizer_, cohort.run.trainer.optimizer, cohort.run.trainer.schedule,
-               cohort.length.epochs, stream, model_, cohort.length.steps_per_epoch),
+               cohort.length.epochs, stream, model_.span(), cohort.length.steps_per_epoch),
       step_(*this, statistics_, task_->layout(), trainer_, *optimizer_, stream),
       update_(cohort.run, task_->layout(), stream),
       weights_(task_->layout(), stream, static_cast<double>(cohort.run.max_weight_growth)),
       state_(static_cast<double>(cohort.run.max_weight_growth)),
       stability_(cohort.run, cohort.recommend, position_, *this, cohort.warn) {
+  copy(stream, model, model_.span());
   stability_.reserve(stream, model_.size());
   if (!exchanges_gradients()) return;
   weights_.share_gradients();
-  if (cohort.run.overlap == Overlap::delayed) delayed_gradient_.resize(model_.size());
+  if (cohort.run.overlap != Overlap::delayed) return;
+  delayed_gradient_ = Buffer<float>(&stream, model_.size());
+  swap_ = VectorSwap(stream, model_.size());
 }
 
-Result<> LockstepPeer::start() { return weights_.accept(std::span(model_), /*trained=*/false); }
+Result<> LockstepPeer::start() { return weights_.accept(model(), /*trained=*/false); }
 
 Result<> LockstepPeer::add_batch(std::uint32_t index) {
   const std::uint32_t batches = cohort_.run.trainer.gradient_accumulation_steps;
@@ -51,17 +55,17 @@ Result<> LockstepPeer::prepare_gradient() {
   GOSSAMER_TRY(step_.clip_own_gradient());
   if (in_exact_start()) return {};
   rounds_.correct_gradient(rank_, trainer_.gradient(), trainer_.learning_rate());
-  if (delayed_gradient_.empty()) return {};
+  if (delayed_gradient_.size() == 0) return {};
   // The optimizer gets the previous average, and the round this gradient.
-  rounds_.apply(rank_, delayed_gradient_);
-  std::ranges::swap_ranges(delayed_gradient_, trainer_.gradient());
+  rounds_.apply(rank_, delayed_gradient_.span());
+  swap_(delayed_gradient_.span(), trainer_.gradient());
   return {};
 }
 
 std::span<float> LockstepPeer::published() {
-  if (!delayed_gradient_.empty()) return delayed_gradient_;
+  if (delayed_gradient_.size() > 0) return delayed_gradient_.span();
   if (exchanges_gradients() || in_exact_start()) return trainer_.gradient();
-  return model_;
+  return model();
 }
 
 Result<> LockstepPeer::update() {
@@ -79,27 +83,27 @@ Result<> LockstepPeer::update() {
 Result<> LockstepPeer::begin_round(double lr) {
   GOSSAMER_TRY(stability_.begin_round(lr));
   is_at_midpoint_ = update_.mixes_midpoint(stability_.remedy());
-  if (is_at_midpoint_) update_.move_to_midpoint(std::span(model_));
-  rounds_.apply(rank_, model_);
+  if (is_at_midpoint_) update_.move_to_midpoint(model());
+  rounds_.apply(rank_, model());
   update_.forget();
   return {};
 }
 
 bool LockstepPeer::delays_round() const {
-  if (exchanges_gradients()) return !delayed_gradient_.empty();
+  if (exchanges_gradients()) return delayed_gradient_.size() > 0;
   return applies_late(cohort_.run) && stability_.remedy() == Stabilizer::Remedy::none;
 }
 
 void LockstepPeer::end_step() {
-  if (!exchanges_gradients() && !delays_round()) rounds_.apply(rank_, model_);
-  if (std::exchange(is_at_midpoint_, false)) update_.return_from_midpoint(std::span(model_));
+  if (!exchanges_gradients() && !delays_round()) rounds_.apply(rank_, model());
+  if (std::exchange(is_at_midpoint_, false)) update_.return_from_midpoint(model());
   step_.report();
 }
 
 // A delayed gradient is dropped.
 Result<> LockstepPeer::drain() {
   GOSSAMER_TRY(check_weights());
-  if (!exchanges_gradients()) rounds_.apply(rank_, model_);
+  if (!exchanges_gradients()) rounds_.apply(rank_, model());
   return {};
 }
 
@@ -119,11 +123,10 @@ void LockstepPeer::end_interval(IntervalRecord& record) {
 Result<> LockstepPeer::check_weights() {
   SnapshotStore& snapshots = rounds_.snapshots(rank_);
   if (snapshots.can_predict()) {
-    weights_.measure_with([&](const Layout& layout, std::uint32_t* max_bits) {
-      snapshots.predict(std::span(model_), layout, max_bits);
-    });
+    weights_.measure_with(
+        [&](const Layout& layout, std::uint32_t* max_bits) { snapshots.predict(model(), layout, max_bits); });
   } else {
-    weights_.measure(std::span(model_));
+    weights_.measure(model());
   }
   return weights_.check(exchanges_gradients() ? 0 : rounds_.norms(rank_).largest());
 }
@@ -139,17 +142,17 @@ bool LockstepPeer::sees_update() const {
 
 Result<> LockstepPeer::begin_update(std::span<const MomentumRange> momentum) {
   if (!cohort_.run.mixing.lookahead) {
-    update_.begin(std::span(model_));
+    update_.begin(model());
     return {};
   }
   stability_.judge_round();
   const std::vector<MomentumRange> lookahead = lookahead_with(stability_.remedy(), momentum, model_.size());
-  update_.begin_with(rounds_.prepare_lookahead(rank_, model_, lookahead));
+  update_.begin_with(rounds_.prepare_lookahead(rank_, model(), lookahead));
   return {};
 }
 
 Result<> LockstepPeer::end_update(std::span<const TensorUpdate> updates) {
-  update_.adjust(updates, std::span(model_), mix_seed(position_.step, rank_));
+  update_.adjust(updates, model(), mix_seed(position_.step, rank_));
   return {};
 }
 
@@ -184,7 +187,7 @@ std::vector<float> LockstepPeer::checked_magnitudes() const {
 }
 
 Round LockstepPeer::sample_model(std::span<float> sample) {
-  sample_weights(stream_, std::span(model_), sample);
+  sample_weights(stream_, model(), sample);
   return rounds_.completed();
 }
 

@@ -16,6 +16,7 @@
 #include <utility>
 #include <vector>
 
+#include "gossip/vector_io.h"
 #include "runtime/group/data_plane/stability.h"
 #include "runtime/group/data_plane/update_guard.h"
 #include "runtime/monitoring/collector/reporter_setup.h"
@@ -44,7 +45,7 @@ struct Cohort {
 
 class LockstepPeer final : private UpdateHost, private MonitoredPeer {
  public:
-  // `cohort` and `stream` must outlive this object. The state of `optimizer` is in that stream.
+  // `cohort` and `stream` must outlive this object. `model` and the state of `optimizer` are in its memory.
   LockstepPeer(const Cohort& cohort, PeerId rank, std::unique_ptr<Task> task,
                std::unique_ptr<Optimizer> optimizer, std::span<const float> model, Stream& stream);
 
@@ -74,9 +75,9 @@ class LockstepPeer final : private UpdateHost, private MonitoredPeer {
   Trainer& trainer() { return trainer_; }
   UpdateStatistics& statistics() { return statistics_; }
   Stability& stability() { return stability_; }
-  std::vector<float>& model() { return model_; }
+  std::span<float> model() { return model_.span(); }
   RecentLoss& recent_loss() { return recent_loss_; }
-  PeerModel view() const { return {.weights = model_, .task = task_.get(), .loss = recent_loss_.mean()}; }
+  PeerModel view() const { return {model_.span(), task_.get(), recent_loss_.mean()}; }
   // Gives `record` the means of the loss and of the update rule's metrics since the last call.
   void end_interval(IntervalRecord& record);
 
@@ -135,7 +136,7 @@ class LockstepPeer final : private UpdateHost, private MonitoredPeer {
   Stream& stream_;
   const std::unique_ptr<Task> task_;
   const std::unique_ptr<Optimizer> optimizer_;
-  std::vector<float> model_;
+  Buffer<float> model_;
   Trainer trainer_;
   SessionPosition position_;
   UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
@@ -144,7 +145,8 @@ class LockstepPeer final : private UpdateHost, private MonitoredPeer {
   UpdateGuard weights_;
   StateGuard state_;
   Stability stability_;
-  std::vector<float> delayed_gradient_;  // the previous step's, if the run exchanges it with a delay
+  Buffer<float> delayed_gradient_;  // the previous step's, if the run exchanges it with a delay
+  VectorSwap swap_;
   bool is_at_midpoint_ = false;
   std::uint64_t spike_bytes_ = 0;
 

@@ -3,6 +3,7 @@
 #include <fmt/format.h>
 
 #include <algorithm>
+#include <utility>
 #include <vector>
 
 #include "kernels/buffer.h"
@@ -27,7 +28,14 @@ PeerThreads::PeerThreads(std::size_t peers, std::size_t model_size, std::size_t 
     : peers_(peers),
       group_size_(std::max<std::size_t>(kWeightsPerGroup / model_size, 1)),
       streams_((peers + group_size_ - 1) / group_size_),
-      threads_(std::clamp<std::size_t>(threads, 1, streams_.size())) {}
+      threads_(std::clamp<std::size_t>(threads, 1, streams_.size())) {
+  for (std::unique_ptr<Stream>& stream : streams_) stream = std::make_unique<Stream>();
+}
+
+PeerThreads::PeerThreads(std::size_t peers, std::unique_ptr<Stream> device)
+    : peers_(peers), group_size_(peers), threads_(1) {
+  streams_.push_back(std::move(device));
+}
 
 Result<> PeerThreads::for_each_part(std::size_t parts, const std::function<Result<>(std::size_t)>& work) {
   std::vector<Result<>> statuses(parts);

@@ -2,12 +2,13 @@
 //
 // Consecutive ranks form a *group*, which one thread handles at a time. Its peers can therefore share a
 // stream and temporary memory. The groups do not depend on the number of threads, and so neither do the
-// results.
+// results. On a GPU, all peers are one group.
 #pragma once
 
 #include <cstddef>
-#include <deque>
 #include <functional>
+#include <memory>
+#include <vector>
 
 #include "base/ids.h"
 #include "base/memory.h"
@@ -22,11 +23,13 @@ class PeerThreads {
 
   // `model_size` is the number of parameters. It decides how many peers are worth a thread.
   PeerThreads(std::size_t peers, std::size_t model_size, std::size_t threads);
+  PeerThreads(std::size_t peers, std::unique_ptr<Stream> device);
 
   std::size_t peers() const { return peers_; }
   std::size_t groups() const { return streams_.size(); }
   std::size_t group_of(PeerId peer) const { return peer / group_size_; }
-  Stream& stream(PeerId peer) { return streams_[group_of(peer)]; }
+  Stream& stream(PeerId peer) { return *streams_[group_of(peer)]; }
+  bool is_on_host() const { return streams_.front()->kind() == MemoryKind::host; }
 
   // Returns the failure of the lowest rank, and names that peer in it. Some others may then have been
   // skipped.
@@ -39,7 +42,7 @@ class PeerThreads {
  private:
   const std::size_t peers_;
   const std::size_t group_size_;
-  std::deque<Stream> streams_;  // by group
+  std::vector<std::unique_ptr<Stream>> streams_;  // by group
   ThreadedStream threads_;
 };
 

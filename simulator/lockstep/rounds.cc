@@ -25,7 +25,7 @@ LockstepRounds::LockstepRounds(const ExchangeOptions& options, const Topology& t
 Result<> LockstepRounds::start(const Layout& layout, std::span<const float> model) {
   groups_.resize(threads_.groups());
   for (Group& group : groups_) {
-    GOSSAMER_TRY_ASSIGN(group.codec, compose_codec(options_));
+    GOSSAMER_TRY_ASSIGN(group.codec, compose_codec(options_, /*device=*/!threads_.is_on_host()));
   }
   const MixerSetup common = mixer_setup(options_, 0, topology_, *groups_.front().codec, layout);
   members_.reserve(threads_.peers());
@@ -120,6 +120,7 @@ void LockstepRounds::choose_edges(PeerId rank) {
 
 bool LockstepRounds::is_dense_average() const {
   constexpr std::size_t kMinMeanDegree = 16;
+  if (!threads_.is_on_host()) return false;
   if (traits_.hops > 1 || blocking_hops_ == 0 || !only_averages_models(options_)) return false;
   std::size_t edges = 0;
   for (const Member& member : members_) edges += member.round.hops.front().in.size();
@@ -206,7 +207,7 @@ Result<> LockstepRounds::set_plan(PeerId rank, Plan plan) {
     auto free = std::ranges::find_if(member.encodings, is_free);
     if (free == member.encodings.end()) {
       free = member.encodings.insert(free, std::make_unique<Encoding>());
-      (*free)->memory = AlignedBuffer<std::byte>(aligned(member.mixer->payload_capacity()));
+      (*free)->memory = Buffer<std::byte>(&threads_.stream(rank), aligned(member.mixer->payload_capacity()));
     }
     Encoding& encoding = **free;
     GOSSAMER_TRY_ASSIGN(

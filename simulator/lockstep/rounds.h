@@ -2,7 +2,7 @@
 //
 // Makes the calls that gossip/mixer.h describes, as an Engine does. A payload is encoded once, and its
 // receivers read it where it is. The chunks take turns, so only the payloads of one are in memory.
-// Uncompressed D-PSGD on a dense graph bypasses the mixers; see dense_mixing.h.
+// On the host, uncompressed D-PSGD on a dense graph bypasses the mixers; see dense_mixing.h.
 //
 // A delayed round also runs at once, but on snapshots. Its result waits for apply(), so the weights do not
 // show when it ran.
@@ -22,6 +22,7 @@
 #include "gossip/correction_norms.h"
 #include "gossip/mixer.h"
 #include "gossip/snapshot_store.h"
+#include "kernels/buffer.h"
 #include "runtime/config/buffer_plan.h"
 #include "runtime/config/options.h"
 #include "runtime/monitoring/metrics/records.h"
@@ -67,7 +68,7 @@ class LockstepRounds {
  private:
   // An encoded payload. Its memory is used again once all receivers have mixed it.
   struct Encoding {
-    AlignedBuffer<std::byte> memory;
+    Buffer<std::byte> memory;
     PayloadHeader header;
     std::vector<PeerId> to;  // emptied by deliver()
     std::optional<std::uint32_t> hop;

@@ -72,7 +72,7 @@ class TaskRun:
         from .task_trainer import open_task  # imports PyTorch
 
         config = self._load_config(checks=False)  # the simulator checks it
-        with open_task(self._task, config, config.peers) as model:
+        with open_task(self._task, config, simulated=True) as model:
             config.simulate(model, network, str(directory), on_start, on_progress)
 
     def run_peer(self, directory: Path) -> None:
@@ -80,7 +80,7 @@ class TaskRun:
         from .task_trainer import open_task
 
         config = self._load_config(checks=True)
-        with open_task(self._task, config, peers=1) as model:
+        with open_task(self._task, config, simulated=False) as model:
             exit_code = config.run_peer(model, str(directory))
         if exit_code:
             raise SystemExit(exit_code)

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import threading
 from collections.abc import Iterator
 
 import torch
 from torch import Tensor
 
-from .._core import GradientBatch, TaskConfig, TestRows, TorchModel, UntrainedKind
+from .._core import PeerBatch, TaskConfig, TestRows, TorchModel, UntrainedKind
 from .._runtime.errors import ConfigError
 from .._state.averaged_model import is_copied
 from .._state.stored_form import MODEL_FILE_DTYPES
+from .kernel_device import as_array, kernel_device
 from .task import Task
 from .task_context import TaskParts, open_parts
 from .task_data import describe_samples, to_rows
@@ -22,28 +22,33 @@ from .task_memory import check_models_fit
 from .task_model import TaskModel, Tensors
 from .task_passes import PeerSlice
 
+_HOST = torch.device("cpu")
+
 
 @contextlib.contextmanager
-def open_task(task: Task, config: TaskConfig, peers: int) -> Iterator[TorchModel]:
-    """Yields what the trainers of that many peers call. Raises ConfigError for an unsupported model."""
+def open_task(task: Task, config: TaskConfig, simulated: bool) -> Iterator[TorchModel]:
+    """Yields what the trainers in this process call. Raises ConfigError for an unsupported model."""
     with open_parts(task, config) as parts:
         if parts.model.dtype != torch.float32:
             raise ConfigError(
                 "the task's model is in float64, but the built-in algorithms train in float32; use float32, "
                 "or write the algorithm as a rule, which also runs in float64"
             )
-        check_models_fit(parts.model, peers, torch.device("cpu"), config)
-        native = TorchModel.create(TaskTrainer(parts))
+        place = kernel_device(parts.model.device) if simulated else _HOST
+        check_models_fit(parts.model, config.peers if simulated else 1, place, config)
+        native = TorchModel.create(TaskTrainer(parts, place))
+        if place != _HOST:
+            native.use_gpu(place.index, torch.cuda.current_stream(place).cuda_stream)
         native.samples = describe_samples(task)
         _add_tensors(native, parts.model)
         yield native
 
 
 class _Workspace(threading.local):
-    """Host memory that each thread has to itself."""
+    """Memory that each thread has to itself."""
 
-    def __init__(self, size: int) -> None:
-        self._matrix = torch.empty(0, size, dtype=torch.float32, device="cpu")
+    def __init__(self, size: int, place: torch.device) -> None:
+        self._matrix = torch.empty(0, size, dtype=torch.float32, device=place)
 
     def take(self, peers: int) -> Tensor:
         """Returns a matrix with a row for the weights of each peer."""
@@ -55,70 +60,65 @@ class _Workspace(threading.local):
 class TaskTrainer:
     """Answers the calls of python/bind_task.cc.
 
-    The trainer passes the weights as flat float32 vectors, the buffers as their concatenated bytes, and the
-    samples as int64 indices.
+    The trainer keeps the weights as flat float32 vectors and the buffers as their concatenated bytes, both on
+    the device ``place``. It passes the samples as int64 indices.
     """
 
-    def __init__(self, parts: TaskParts) -> None:
+    def __init__(self, parts: TaskParts, place: torch.device) -> None:
         self._model, self._passes, self._tester = parts
-        self._workspace = _Workspace(parts.model.size)
+        self._place = place
+        self._workspace = _Workspace(parts.model.size, place)
+        self._buffer_sizes = [value.nbytes for value in parts.model.buffers.values()]
 
-    def compute_gradients(
-        self, batch: GradientBatch, buffers: bytearray, rows: bytearray, seeds: list[int]
-    ) -> list[float]:
-        """Writes the peers' gradients to ``batch``, updates ``buffers``, and returns the losses."""
-        indices, buffer_rows = to_rows(rows, len(seeds)), _as_matrix(buffers, len(seeds))
-        losses = [math.nan] * len(seeds)
+    def compute_gradients(self, batch: PeerBatch, rows: bytearray, seeds: list[int]) -> list[float]:
+        """Writes the peers' gradients and new buffers to ``batch``, and returns the losses."""
+        indices = to_rows(rows, len(seeds)).to(self._model.device)
+        losses: dict[int, Tensor] = {}
 
         def compute(peers: slice) -> None:
-            workspace = self._workspace.take(peers.stop - peers.start)
-            batch.read_weights(peers.start, workspace.numpy())
-            losses[peers] = self._compute_slice(workspace, buffer_rows[peers], indices[peers], seeds[peers])
-            batch.write_gradients(peers.start, workspace.numpy())
+            weights, buffers = self._read(batch, peers.start, self._workspace.take(len(seeds[peers])))
+            arguments = PeerSlice(weights, buffers, indices[peers], seeds[peers])
+            losses[peers.start], new_buffers = self._passes.gradients(arguments, out=weights)
+            self._write(batch, peers.start, weights, new_buffers)
 
         self._passes.for_each_slice(seeds, indices.shape[1], compute)
-        return losses
+        values: list[float] = torch.cat([losses[first] for first in sorted(losses)]).tolist()
+        return values
 
-    def evaluate(
-        self, weights: bytearray, buffers: bytearray, tests: list[TestRows], seeds: list[int]
-    ) -> list[Scores]:
-        matrix = torch.frombuffer(weights, dtype=torch.float32).view(len(seeds), -1).to(self._model.device)
-        return self._tester.evaluate(
-            matrix, self._split_buffers(_as_matrix(buffers, len(seeds))), tests, seeds
-        )
+    def evaluate(self, batch: PeerBatch, tests: list[TestRows], seeds: list[int]) -> list[Scores]:
+        matrix = torch.empty(len(seeds), self._model.size, dtype=torch.float32, device=self._place)
+        return self._tester.evaluate(*self._read(batch, 0, matrix), tests, seeds)
 
     def averaged_buffers(self, buffers: bytearray) -> list[int]:
         """Takes the first peer's buffers, and returns the indices of those that are averaged."""
-        values = self._split_buffers(_as_matrix(buffers, 1))
+        values = self._split_buffers(torch.frombuffer(buffers, dtype=torch.uint8)[None])
         return [index for index, value in enumerate(values.values()) if not is_copied(value[0])]
 
-    def _compute_slice(
-        self, host_weights: Tensor, buffers: Tensor, rows: Tensor, seeds: list[int]
-    ) -> list[float]:
-        """Returns the losses. Replaces the weights with the gradients, and updates the buffers."""
-        weights = host_weights.to(self._model.device)
-        peers = PeerSlice(weights, self._split_buffers(buffers), rows, seeds)
-        losses, new_buffers = self._passes.gradients(peers, out=weights)
-        values: list[float] = losses.tolist()
-        if weights is not host_weights:
-            host_weights.copy_(weights)
-        if new_buffers:
+    def _read(self, batch: PeerBatch, first: int, matrix: Tensor) -> tuple[Tensor, Tensors]:
+        """Returns the weights and buffers of as many peers as ``matrix`` has rows, on the model's device."""
+        batch.read_weights(first, as_array(matrix))
+        if not self._buffer_sizes:
+            return matrix.to(self._model.device), {}
+        data = matrix.new_empty(len(matrix), sum(self._buffer_sizes), dtype=torch.uint8)
+        if data.numel():
+            batch.read_buffers(first, as_array(data))
+        return matrix.to(self._model.device), self._split_buffers(data)
+
+    def _write(self, batch: PeerBatch, first: int, gradients: Tensor, buffers: Tensors) -> None:
+        batch.write_gradients(first, as_array(gradients.to(self._place)))
+        if any(self._buffer_sizes):
             parts = [
-                _as_bytes(new_buffers[name]).view(len(seeds), value.nbytes)
+                _as_bytes(buffers[name]).view(len(gradients), value.nbytes)
                 for name, value in self._model.buffers.items()
             ]
-            buffers.copy_(torch.cat(parts, dim=1))
-        return values
+            batch.write_buffers(first, as_array(torch.cat(parts, dim=1).to(self._place)))
 
     def _split_buffers(self, data: Tensor) -> Tensors:
         """Returns copies of the buffers, with the shapes ``(peers, *buffer.shape)``."""
-        buffers = self._model.buffers
-        if not buffers:
-            return {}
-        parts = data.to(self._model.device).split([value.nbytes for value in buffers.values()], dim=1)
+        parts = data.to(self._model.device).split(self._buffer_sizes, dim=1)
         return {
             name: part.flatten().clone().view(value.dtype).view(len(data), *value.shape)
-            for (name, value), part in zip(buffers.items(), parts, strict=True)
+            for (name, value), part in zip(self._model.buffers.items(), parts, strict=True)
         }
 
 
@@ -138,13 +138,6 @@ def _add_tensors(native: TorchModel, model: TaskModel) -> None:
         native.add_untrained(
             name, MODEL_FILE_DTYPES[tensor.dtype], list(tensor.shape), kind, _to_bytes(tensor)
         )
-
-
-def _as_matrix(data: bytearray, peers: int) -> Tensor:
-    """Returns a view of the bytes, with a row for each peer."""
-    if not data:
-        return torch.empty(peers, 0, dtype=torch.uint8, device="cpu")
-    return torch.frombuffer(data, dtype=torch.uint8).view(peers, -1)
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:

@@ -167,6 +167,7 @@ struct SessionOptions {
   std::optional<int> device;
   // Provides device memory for the algorithm state and snapshots. Default: the CUDA driver.
   std::shared_ptr<DeviceAllocator> allocator;
+  std::optional<void*> shared_stream;   // only in a simulation; see CudaStreamOptions::shared
   std::shared_ptr<LoopbackHub> hub;     // connects in-process peers with the loopback backend
   SessionObserver* observer = nullptr;  // outlives the session
   Log* log = nullptr;                   // optional; outlives the session

@@ -33,14 +33,13 @@ VectorExchange::~VectorExchange() {
 }
 
 void VectorExchange::reserve(const Layout& layout) {
-  constexpr std::size_t kSwapBlockSize = std::size_t{1} << 20;
   stability_.reserve(data_.stream(), layout.size());
   data_.set_update_copy({});
   data_.set_update_copy(update_.emplace(options_, layout, data_.stream()).memory());
   if (!is_delayed() || !data_.exchanges_gradients()) return;
   const std::size_t size = layout.size();
   delayed_gradient_ = Buffer<float>(&data_.stream(), size);
-  swap_block_ = Buffer<float>(&data_.stream(), std::min(size, kSwapBlockSize));
+  swap_ = VectorSwap(data_.stream(), size);
 }
 
 void VectorExchange::apply(VectorView vector) {
@@ -95,16 +94,8 @@ Result<> VectorExchange::reduce_gradient(VectorView gradient, double lr) {
 
   // Swap the new gradient with the previous average, and let the engine reduce it in place.
   apply(delayed_gradient_.span());
-  Stream& stream = data_.stream();
   auto guard = data_.lock();
-  for (std::size_t at = 0; at < gradient.size(); at += swap_block_.size()) {
-    const std::size_t count = std::min(swap_block_.size(), gradient.size() - at);
-    const auto block = swap_block_.span().first(count);
-    const auto delayed = delayed_gradient_.span().subspan(at, count);
-    copy(stream, delayed, block);
-    read_view(stream, gradient.subspan(at, count), delayed);
-    write_view(stream, block, gradient.subspan(at, count));
-  }
+  swap_(delayed_gradient_.span(), gradient);
   guard.unlock();
   return publish(delayed_gradient_.span(), lr);
 }

@@ -18,6 +18,7 @@
 #include <utility>
 
 #include "base/state_archive.h"
+#include "gossip/vector_io.h"
 #include "kernels/buffer.h"
 #include "runtime/group/data_plane/stability.h"
 #include "runtime/group/wait_loop.h"
@@ -121,7 +122,7 @@ class VectorExchange final : private MonitoredPeer {
   int reductions_ = 0;              // pending; see count_reduction()
   bool outstanding_ = false;        // a published round has not been applied
   Buffer<float> delayed_gradient_;  // the previous step's gradient; its average once the round has closed
-  Buffer<float> swap_block_;
+  VectorSwap swap_;
 
   std::optional<UpdateCopy> update_;  // set by reserve()
   Stability stability_;

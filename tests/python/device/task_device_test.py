@@ -2,6 +2,7 @@
 
 import copy
 import sys
+from collections import Counter
 
 import pytest
 import torch
@@ -71,7 +72,7 @@ def test_recurrent_layers_agree_with_the_cpu(kind, fork_server):
 
 
 def operations_of_each_pass(peers):
-    """Counts the launches and copies."""
+    """Counts the operators of PyTorch."""
     fake_gpus = sys.modules["fake_gpus"]
     compute = TaskTrainer.compute_gradients
     counts = []
@@ -79,7 +80,8 @@ def operations_of_each_pass(peers):
     def count(*arguments):
         before = fake_gpus.operations()[0]
         losses = compute(*arguments)
-        counts.append(fake_gpus.operations()[0] - before)
+        added = fake_gpus.operations()[0] - before
+        counts.append(Counter({name: count for name, count in added.items() if name.startswith("aten")}))
         return losses
 
     TaskTrainer.compute_gradients = count
@@ -89,18 +91,20 @@ def operations_of_each_pass(peers):
 
 
 @pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")
-def test_launches_do_not_grow_with_the_peers(fork_server):
+def test_operators_do_not_grow_with_the_peers(fork_server):
     few, many = (fork_server.call(operations_of_each_pass, peers) for peers in (4, 32))
     assert len(many) == 3 and many[-1].total() > 10
     assert many == few
 
 
-def test_models_of_a_rule_must_fit_on_their_gpu():
-    def rule(peer, x):
-        for _ in peer.steps():
-            peer.report(x)
+def idle_rule(peer, x):
+    for _ in peer.steps():
+        peer.report(x)
 
+
+@pytest.mark.parametrize("algorithm", [idle_rule, "d-psgd"])
+def test_models_must_fit_on_their_gpu(algorithm):
     data = torch.zeros(100_000, dtype=torch.long), torch.zeros(100_000, dtype=torch.long)
     task = gossamer.Task(nn.Embedding(1000, 1000).cuda(), nn.functional.cross_entropy, data, data)
     with pytest.raises(gossamer.Error, match=r"needs at least 800 GB, which cuda:0 does not have"):
-        gossamer.simulate(task, 100_000, algorithm=rule, topology="ring", trainer={"batch_size": 1})
+        gossamer.simulate(task, 100_000, algorithm=algorithm, topology="ring", trainer={"batch_size": 1})

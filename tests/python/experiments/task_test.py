@@ -51,9 +51,9 @@ def calls(monkeypatch):
     recorded = []
     compute = TaskTrainer.compute_gradients
 
-    def record(self, batch, buffers, rows, seeds):
+    def record(self, batch, rows, seeds):
         recorded.append(torch.frombuffer(rows, dtype=torch.int64).view(len(seeds), -1).clone())
-        return compute(self, batch, buffers, rows, seeds)
+        return compute(self, batch, rows, seeds)
 
     monkeypatch.setattr(TaskTrainer, "compute_gradients", record)
     return recorded

@@ -11,7 +11,8 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from ..._core import RuleCodec, TaskConfig
-from .device import KernelDevice, as_array
+from ..kernel_device import as_array
+from .device import KernelDevice
 
 Shapes = list[list[int]]
 

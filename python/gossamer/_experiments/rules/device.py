@@ -2,21 +2,13 @@
 
 from __future__ import annotations
 
-import warnings
-from typing import Any
-
 import numpy
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
 from ..._core import RuleDevice
-from ..._runtime.errors import Error
-
-
-def as_array(tensor: Tensor) -> Any:
-    """The binding takes a tensor through DLPack, but its stubs name only NumPy's arrays."""
-    return tensor
+from ..kernel_device import as_array, kernel_device
 
 
 class KernelDevice:
@@ -27,14 +19,8 @@ class KernelDevice:
     """
 
     def __init__(self, of_model: torch.device) -> None:
-        self.place, self.native = torch.device("cpu"), RuleDevice(None)
-        if of_model.type == "cuda":
-            try:
-                self.place, self.native = of_model, RuleDevice(of_model.index)
-            except Error as error:
-                warnings.warn(
-                    f"codecs and records will copy the models to host memory: {error}", stacklevel=1
-                )
+        self.place = kernel_device(of_model)
+        self.native = RuleDevice(self.place.index)
 
     @property
     def stream(self) -> int:

@@ -62,8 +62,7 @@ def simulate_trainer(
 
         if not evaluate:  # a probe has too few test samples for some metrics
             task = dataclasses.replace(task, metrics=None)
-        task_config = config.task_config()
-        with open_task(task, task_config, task_config.peers) as model:
+        with open_task(task, config.task_config(), simulated=True) as model:
             points_of_curve, error, diverged = config.simulate(*arguments, model)
     return Outcome(_summarize_peers(points_of_curve), error, would_recur=diverged)
 

@@ -36,6 +36,11 @@ def job(peers: int, script: str, argument: str, *settings: str) -> list[str]:
     return ["gossamer", "run", f"--peers={peers}", *flags, "--", *python]
 
 
+def simulation(model: str) -> Part:
+    command = [sys.executable, str(HERE / "scripts/simulation_cost.py"), model]
+    return Part(f"simulation/{model.replace('_', '-')}", command, 180, runs_alone=True)
+
+
 def first_script(algorithm: str) -> Part:
     flags = [f"--topology={HERE / 'ring.yaml'}", f"--set=algorithm={algorithm}", "--out=out"]
     command = ["gossamer", "run", *flags, "--", sys.executable, str(ROOT / "examples/torch/first.py"), "cuda"]
@@ -63,5 +68,6 @@ def all_parts(small: bool) -> list[Part]:
         Part("links/ucx", job(2, "exchanges", "ucx")),
         Part("step/124M", job(2, "step_cost", "124M"), 90, runs_alone=True),
         Part("step/1B", job(2, "step_cost", "1B"), 180, runs_alone=True),
+        *map(simulation, ["resnet", "language_model"]),
         *map(first_script, ["d-psgd", "ad-psgd", "choco-sgd"]),
     ]

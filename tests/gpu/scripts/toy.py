@@ -12,7 +12,7 @@ from torch.nn import functional
 import gossamer
 
 SMALL = "GPU_CHECK_SMALL" in os.environ
-RANK = int(os.environ["RANK"])
+RANK = int(os.environ.get("RANK", 0))
 GPU = torch.device("cuda:0")
 WIDTH, STEPS = (12, 10) if SMALL else (1024, 30)
 

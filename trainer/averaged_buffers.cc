@@ -75,6 +75,18 @@ Result<std::vector<std::byte>> fetch_bytes(Group& group, PeerId root, const std:
 
 }  // namespace
 
+std::string names_of_copied_buffers(Task& task) {
+  const std::vector<std::size_t> averaged = task.averaged_buffers();
+  const std::vector<UntrainedTensor> tensors = task.untrained_tensors();
+  std::string names;
+  for (std::size_t index = 0; index < tensors.size(); ++index) {
+    const UntrainedTensor& tensor = tensors[index];
+    const bool is_float_buffer = tensor.kind != UntrainedTensor::Kind::frozen && tensor.dtype == "F32";
+    if (is_float_buffer && !std::ranges::contains(averaged, index)) names += tensor.name + '\n';
+  }
+  return names;
+}
+
 void average_buffers(std::span<Task* const> peers, Task& result) {
   write_buffers(read_buffers(*peers.front()), result);
   const std::vector<std::size_t> averaged = result.averaged_buffers();

@@ -7,6 +7,7 @@
 
 #include <optional>
 #include <span>
+#include <string>
 
 #include "base/ids.h"
 #include "base/result.h"
@@ -15,6 +16,9 @@
 namespace gossamer {
 
 class ExchangeSession;
+
+// Returns the F32 buffers that are not averaged if this is the first peer, one per line.
+std::string names_of_copied_buffers(Task& task);
 
 // For `peers` in this process, none of which is `result`. A failure shows in Task::status().
 // REQUIRES: `peers` is not empty.

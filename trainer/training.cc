@@ -256,6 +256,11 @@ Result<StateDict> TrainingPeer::save(bool with_parameters) {
           {tensor.name, tensor.dtype, tensor.shape, tensor.bytes, MemoryKind::host, true});
   }
   if (!with_parameters) return state;
+  copied_names_ = names_of_copied_buffers(task());
+  GOSSAMER_TRY(task().status());
+  if (!copied_names_.empty())  // see StateTensor::is_model
+    state.tensors.push_back(
+        {"copied_tensors", "U8", {copied_names_.size()}, std::as_bytes(std::span(copied_names_))});
   for (const Tensor& tensor : task().layout().tensors())
     state.tensors.push_back({tensor.name, "F32", tensor.shape,
                              std::as_bytes(trainer_->model().subspan(tensor.offset, tensor.count)),

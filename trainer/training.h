@@ -157,7 +157,9 @@ class TrainingPeer final : private TrainingState {
   std::optional<LocalStep> step_;  // set while training
   std::unique_ptr<Trainer> trainer_;
   std::unique_ptr<Worker> worker_;
-  Writer saved_;  // backs the result of save()
+  // These two back the result of save().
+  Writer saved_;
+  std::string copied_names_;
   std::optional<Time> stop_requested_;
   std::optional<Evaluation> final_evaluation_;
   double last_loss_ = 0;

@@ -627,6 +627,20 @@ def test_launch_agrees_within_rounding(algorithm):
     assert real.peers.rounds.equals(simulated.peers.rounds)
 
 
+class Winners(nn.Module):
+    """If it ``selects``, its mask marks the features that are positive in the batch's first sample."""
+
+    def __init__(self):
+        super().__init__()
+        self.selects = True
+        self.register_buffer("mask", torch.ones(8))
+
+    def forward(self, inputs):
+        if self.training and self.selects:
+            self.mask.copy_(inputs[0] > 0)
+        return inputs
+
+
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])
 def test_starts_from_the_checkpoint_of_a_stopped_launch(start):
     steps = itertools.count(1)
@@ -636,7 +650,7 @@ def test_starts_from_the_checkpoint_of_a_stopped_launch(start):
             os.kill(os.getpid(), signal.SIGTERM)
         return inputs
 
-    model = mlp(nn.BatchNorm1d(8))
+    model = mlp(nn.BatchNorm1d(8), Winners())
     with pytest.raises(SystemExit, match="130"):
         task = task_of(model, transform=stop_in_fifth_step)
         gossamer.launch(task, 2, out="stopped", trainer={"steps": 10**6}, algorithm="d-psgd")
@@ -645,10 +659,12 @@ def test_starts_from_the_checkpoint_of_a_stopped_launch(start):
 
     (checkpoint,) = Path("stopped/checkpoints").glob("*/manifest.json")
     peers = list(saved_models(checkpoint.parent).values())
+    model[2].selects = False
     trainer = {"steps": 1, "start_from": "stopped/checkpoints", "optimizer": {"learning_rate": 1e-9}}
     _, saved = train(task_of(model), 2, start, algorithm="d-psgd", trainer=trainer)
     assert_close(saved["model"]["0.weight"], (peers[0]["0.weight"] + peers[1]["0.weight"]) / 2)
     assert saved["model"]["1.num_batches_tracked"] == peers[0]["1.num_batches_tracked"] + 1 > 5
+    assert saved["model"]["2.mask"].tolist() == peers[0]["2.mask"].tolist() != peers[1]["2.mask"].tolist()
 
 
 @pytest.mark.parametrize("start", [gossamer.simulate, gossamer.launch])

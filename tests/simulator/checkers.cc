@@ -421,11 +421,12 @@ class WatchedMixer final : public Mixer {
   Result<Plan> mix(Stream& stream, const RoundInfo& info, std::span<const Arrival> arrivals,
                    std::span<float> vector) override {
     take(info.round, arrivals);
-    const std::vector<float> before(vector.begin(), vector.end());
+    const std::span<const float> model = info.lent_in_place ? info.lent_snapshot->flat() : vector;
+    const std::vector<float> before(model.begin(), model.end());
     auto plan = inner_->mix(stream, info, arrivals, vector);
     if (!plan) return plan;
-    std::vector<float> correction(vector.size());
-    for (std::size_t i = 0; i < vector.size(); ++i) correction[i] = vector[i] - before[i];
+    std::vector<float> correction(model.size());
+    for (std::size_t i = 0; i < model.size(); ++i) correction[i] = model[i] - before[i];
     checkers_.corrected(self_, info.round, 1, before, correction,
                         arrivals.size() == 1 ? std::optional(arrivals.front().from) : std::nullopt, hop_++);
     snapshots_.erase(info.round);

@@ -160,9 +160,11 @@ TEST(Defaults, KeepTheirSettingsOnTheUsersGraph) {
     const std::string log = describe_default(run).value();
     EXPECT_EQ(log.find("does not apply, because " + each.obstacle) == log.npos, each.obstacle.empty()) << log;
     RunConfig delayed = run;
-    delayed.open = {};  // the checkers do not see a correction that overwrites a lent model in place
-    const auto outcome = must_simulate({.run = delayed});
-    EXPECT_TRUE(outcome.good()) << describe(outcome);
+    delayed.open = {};
+    for (const RunConfig& either : {run, delayed}) {
+      const auto outcome = must_simulate({.run = either});
+      EXPECT_TRUE(outcome.good()) << describe(outcome);
+    }
   }
   const auto uneven = check_run(
       default_run(3, "algorithm: auto\ntopology: {directed: true, edges: [[0, 1], [1, 2], [2, 0], [0, 2]]}"));

@@ -197,6 +197,17 @@ def test_depends_compares_the_fields_of_a_dataclass_of_the_main_script():
     assert key(1, 2) and key(1, 2) == key(1, 2) not in (key(1, 3), key(3, 2))
 
 
+def test_depends_compares_the_options_of_a_dataclass_of_the_main_script():
+    def key(compare=True, **options):
+        field = dataclasses.field(default=1.0, compare=compare)
+        kind = dataclasses.make_dataclass("Config", [("rate", float, field)], **options)
+        kind.__module__ = "__main__"
+        return cache_key(kind())
+
+    keys = [key(), key(compare=False), key(frozen=True), key(order=True)]
+    assert None not in keys and len(set(keys)) == 4 and key() == keys[0]
+
+
 def test_depends_does_not_trust_a_method_of_a_dataclass_without_its_source():
     method = eval("lambda self: 1", {"__name__": "__main__"})
     kind = dataclasses.make_dataclass("Config", ["rate"], namespace={"scale": method})

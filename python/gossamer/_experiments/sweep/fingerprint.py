@@ -27,6 +27,7 @@ _DATACLASS_METHODS = (
     *("__init__", "__repr__", "__hash__", "__setattr__", "__delattr__"),
     *("__eq__", "__lt__", "__le__", "__gt__", "__ge__"),
 )
+_FIELD_OPTIONS = "name", "default", "default_factory", "init", "repr", "hash", "compare", "kw_only"
 
 
 class UnknownCodeError(Exception):
@@ -204,10 +205,18 @@ def _members_of(kind: type) -> dict[str, Any]:
     if not dataclasses.is_dataclass(kind):
         return members
     # The fields stand for the methods that were generated from them, which have no source.
-    fields = [(field.name, field.default, field.default_factory) for field in dataclasses.fields(kind)]
+    fields = [
+        {
+            name: getattr(field, name)
+            for name in _FIELD_OPTIONS
+            if getattr(field, name) is not dataclasses.MISSING
+        }
+        for field in dataclasses.fields(kind)
+    ]
     written = {key: member for key, member in members.items() if not _is_generated(key, member)}
     return written | {
-        "__dataclass_fields__": [[each for each in row if each is not dataclasses.MISSING] for row in fields]
+        "__dataclass_fields__": fields,
+        "__dataclass_params__": repr(vars(kind).get("__dataclass_params__")),
     }
 
 

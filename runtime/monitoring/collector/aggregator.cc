@@ -485,7 +485,10 @@ void MetricsAggregator::complete_first_group() {
     if (!absent_.contains(peer)) latest_.insert_or_assign(peer, record);
   const bool all = !latest_.empty() && latest_.size() + absent_.size() == peers_;
   double distance = kUnknown;
-  if (all) distance = last_observed_distance(group.records).value_or(distance_of_records(latest_));
+  if (all) {
+    const std::optional<double> observed = last_observed_distance(group.records);
+    distance = observed ? *observed : distance_of_records(latest_);
+  }
   for (auto& [peer, record] : group.records) {
     record.record.consensus_distance = distance;
     write(record.record);

@@ -1,4 +1,4 @@
-// What a rule (gossamer/_experiments/rules) needs from the runtime: its graphs, clock and report.
+// What a rule (gossamer/_experiments/rules) needs from the runtime: its graphs and its clock.
 #include <nanobind/stl/unique_ptr.h>
 
 #include <algorithm>
@@ -6,10 +6,9 @@
 #include "python/binding.h"
 #include "python/task_config.h"
 #include "runtime/monitoring/collector/interval_metrics.h"
-#include "runtime/monitoring/collector/output_dir.h"
 #include "simulator/rules/rule_clock.h"
-#include "simulator/rules/rule_report.h"
 #include "simulator/rules/rule_settings.h"
+#include "topologies/topology_spec.h"
 #include "trainer/loop_rules.h"
 
 namespace gossamer {
@@ -121,45 +120,6 @@ void bind_rule_clock(nb::module_& module) {
       .def("take_marks", &RuleClock::take_marks)
       .def("finish", &RuleClock::finish)
       .def_prop_ro("seconds", [](const RuleClock& self) { return seconds(self.elapsed()); });
-}
-
-void bind_rule_report(nb::module_& module) {
-  using sim::RuleRecord;
-  using sim::RuleReport;
-  using sim::RuleResult;
-  using Columns = std::map<std::string, std::vector<double>>;
-  nb::class_<RuleRecord>(module, "RuleRecord", "See simulator/rules/rule_report.h.")
-      .def(nb::init<std::uint64_t, Round, double, double, std::vector<sim::PeerCosts>, std::vector<double>,
-                    std::vector<bool>, Columns>(),
-           "step"_a, "round"_a, "epoch"_a, "learning_rate"_a, "costs"_a, "losses"_a, "excluded"_a,
-           "values"_a);
-  nb::class_<RuleReport>(module, "RuleReport", "See simulator/rules/rule_report.h.")
-      .def_static(
-          "open",
-          [](const TaskConfig& config, const std::string& out, std::size_t parameters,
-             const std::string& transport, const std::string& host) {
-            return value_or_raise(RuleReport::open({config.run, out, parameters, transport, host}));
-          },
-          "config"_a, "out"_a, "parameters"_a, "transport"_a, "host"_a)
-      .def_static(
-          "model_file", [](std::optional<PeerId> peer) { return peer ? model_file_name(*peer) : kModelFile; },
-          "peer"_a.none(), "Returns the name of the file with a peer's model, or with the averaged one.")
-      .def(
-          "add",
-          [](RuleReport& self, const RuleRecord& record, const RuleArray<const double, 2>& sketches,
-             const std::vector<double>& samples) {
-            value_or_raise(self.add(record, elements_of(sketches), samples));
-          },
-          "record"_a, "sketches"_a, "samples"_a)
-      .def(
-          "finish",
-          [](RuleReport& self, const RuleRecord& last, std::vector<std::uint64_t> samples,
-             std::vector<double> distances, std::uint64_t gradients, std::map<std::string, double> average) {
-            const RuleResult result{std::move(samples), std::move(distances), gradients, std::move(average)};
-            value_or_raise(self.finish(last, result));
-          },
-          "last"_a, "samples"_a, "distances"_a, "gradients"_a, "average"_a)
-      .def("close", &RuleReport::close);
 }
 
 }  // namespace

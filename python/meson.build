@@ -24,7 +24,7 @@ binding_lib = static_library('gossamer_binding',
   'bind_messages.cc', 'bind_options.cc', 'bind_partition.cc', 'bind_progress.cc', 'bind_reporter.cc',
   'bind_run_settings.cc', 'bind_shared_gather.cc', 'bind_simulation.cc', 'bind_sweep.cc', 'bind_task.cc',
   'bind_task_plan.cc', 'bind_tensors.cc', 'bind_topology.cc', 'bind_update_rule.cc', 'bind_worker.cc',
-  'bind_rules.cc', 'bind_rule_device.cc', binding_proto,
+  'bind_rules.cc', 'bind_rule_device.cc', 'bind_rule_report.cc', binding_proto,
   dependencies: [nanobind_headers, runtime_dep, simulator_dep, boost_dep, json_dep.as_system()],
   gnu_symbol_visibility: 'hidden', override_options: control_code)
 # --exclude-libs hides the symbols of static libraries, because the process may hold other versions of them.

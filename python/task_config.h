@@ -14,5 +14,6 @@ struct TaskConfig {
 void bind_task_plan(nb::module_& module);
 // bind_rules() calls it.
 void bind_rule_device(nb::module_& module);
+void bind_rule_report(nb::module_& module);
 
 }  // namespace gossamer

@@ -20,6 +20,7 @@ simulator_lib = static_library('gossamer_simulator',
   dependencies: [trainer_dep, boost_dep, xxhash_dep], override_options: control_code)
 # Its loops over all payloads decide the speed of a large simulation, so they are optimized further.
 lockstep_lib = static_library('gossamer_lockstep',
+  'cohort_report.cc',
   'lockstep/clock_plan.cc',
   'lockstep/connections.cc',
   'lockstep/dense_mixing.cc',
@@ -36,7 +37,6 @@ lockstep_lib = static_library('gossamer_lockstep',
   dependencies: trainer_dep, override_options: unity + ['optimization=2'])
 rules_lib = static_library('gossamer_rules',
   'rules/rule_clock.cc',
-  'rules/rule_report.cc',
   'rules/rule_settings.cc',
   dependencies: trainer_dep, override_options: control_code)
 simulator_dep = declare_dependency(link_with: [rules_lib, lockstep_lib, simulator_lib],

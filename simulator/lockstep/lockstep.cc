@@ -83,7 +83,6 @@ class LockstepRun {
   Log& log_ = setup_.log ? *setup_.log : silent_log_;
   const Recommend recommend_ = std::bind_front(recommend, std::cref(run_));
 
-  std::optional<DirectoryLock> lock_;
   std::unique_ptr<Topology> topology_;
   std::shared_ptr<TorchPeers> torch_;
   std::optional<TaskFactory> tasks_;
@@ -112,7 +111,6 @@ Result<> LockstepRun::prepare() {
   const std::size_t peers = topology_->peer_count();
   GOSSAMER_TRY(validate(setup_.network, setup_.faults, peers));
   if (run_.check_memory) GOSSAMER_TRY(check_edges());
-  allow_record_files(peers);
   run_.network.bandwidth_delay = measure_network(run_, setup_.network, peers).bandwidth_delay;
   GOSSAMER_TRY(create_peers());
 
@@ -130,10 +128,6 @@ Result<> LockstepRun::prepare() {
   intervals_.emplace(
       IntervalMetrics::Options{.interval_steps = run_.report.interval_steps, .total_steps = length_.steps},
       nullptr);
-  if (!setup_.out.empty()) {
-    GOSSAMER_TRY_ASSIGN(DirectoryLock lock, DirectoryLock::take(setup_.out));
-    lock_.emplace(std::move(lock));
-  }
   return report_->open();
 }
 

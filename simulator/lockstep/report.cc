@@ -8,7 +8,6 @@
 #include "runtime/config/check_run.h"
 #include "runtime/monitoring/collector/speed_advisor.h"
 #include "runtime/monitoring/metrics/bottleneck.h"
-#include "simulator/lockstep/costs.h"
 
 namespace gossamer::sim {
 namespace {
@@ -20,22 +19,22 @@ constexpr const char* kSimulatedHost = "simulated";
 LockstepReport::LockstepReport(const Setup& setup)
     : setup_(setup),
       peers_(setup.topology.peer_count()),
-      aggregator_(setup.run, setup.topology, setup.parameters, setup.log, setup.out, kLockstepTransport),
-      last_record_seconds_(peers_) {
+      report_({setup.run, setup.topology, setup.log, setup.out, setup.parameters, kLockstepTransport,
+               kSimulatedHost}) {
   if (find_algorithm(setup.run.algorithm)->exchanges != Exchanges::model) return;
   estimate_.emplace(0, [&costs = setup.clock.costs(0)] {
     return SpeedupEstimate::Counters{static_cast<double>(costs.bytes_sent), seconds(costs.waited)};
   });
 }
 
-Result<> LockstepReport::open() { return aggregator_.open(RecordWriter::Start::fresh); }
-
 void LockstepReport::add_records(std::vector<messages::Record> records) {
   const std::uint64_t step = records.front().record.step;
-  if (step == 0) return write(std::move(records));
   const auto& scalars = records.front().record.scalars;
   if (estimate_ && scalars.contains("agreement")) estimate_->set_agreement(scalars.at("agreement"));
-  records_[step] = {std::move(records), step - std::exchange(last_record_step_, step), peers_};
+  PendingRecords pending{std::move(records), std::vector<PeerCosts>(peers_),
+                         step - std::exchange(last_record_step_, step), peers_};
+  if (step == 0) return write(std::move(pending));
+  records_[step] = std::move(pending);
 }
 
 void LockstepReport::add_point(const CurvePoint& point) {
@@ -57,23 +56,16 @@ void LockstepReport::time_record(PeerId peer, std::uint64_t step) {
   const auto found = records_.find(step);
   if (found == records_.end()) return;
   PendingRecords& pending = found->second;
-  const PeerCosts& costs = setup_.clock.costs(peer);
-  IntervalRecord& record = pending.records[peer].record;
-  record.seconds = seconds(costs.elapsed());
-  record.bytes_sent = costs.bytes_sent;
-  record.bytes_received = costs.bytes_received;
-  const auto samples = static_cast<double>(pending.steps_since_last * setup_.samples_per_step[peer]);
-  record.samples_per_s =
-      samples / (record.seconds - std::exchange(last_record_seconds_[peer], record.seconds));
+  pending.costs[peer] = setup_.clock.costs(peer);
   if (--pending.untimed > 0) return;
   // A peer's last payloads may leave after its last step, and count towards it.
   if (step == setup_.steps) {
-    for (messages::Record& last : pending.records) {
-      last.record.bytes_sent = setup_.clock.costs(last.record.peer).bytes_sent;
-      last.record.bytes_received = setup_.clock.costs(last.record.peer).bytes_received;
+    for (PeerId each = 0; each < peers_; ++each) {
+      pending.costs[each].bytes_sent = setup_.clock.costs(each).bytes_sent;
+      pending.costs[each].bytes_received = setup_.clock.costs(each).bytes_received;
     }
   }
-  write(std::move(records_.extract(found).mapped().records));
+  write(std::move(records_.extract(found).mapped()));
 }
 
 void LockstepReport::time_point(PeerId peer, std::uint64_t step) {
@@ -87,10 +79,12 @@ void LockstepReport::time_point(PeerId peer, std::uint64_t step) {
   if (--found->second.untimed == 0) curve_.push_back(std::move(points_.extract(found).mapped().point));
 }
 
-void LockstepReport::write(std::vector<messages::Record> records) {
-  for (PeerId peer = 0; peer < peers_ && status_; ++peer)
-    status_ = aggregator_.add_record(peer, std::move(records[peer]));
-  for (const Status& interval : aggregator_.intervals()) {
+void LockstepReport::write(PendingRecords complete) {
+  std::vector<double> samples;
+  for (const std::size_t per_step : setup_.samples_per_step)
+    samples.push_back(static_cast<double>(complete.steps_since_last * per_step));
+  if (status_) status_ = report_.add(std::move(complete.records), complete.costs, samples);
+  for (const Status& interval : report_.take_intervals()) {
     loss_trend_.add(interval.loss);
     latest_ = interval;
   }
@@ -98,12 +92,11 @@ void LockstepReport::write(std::vector<messages::Record> records) {
 
 void LockstepReport::warn_about_drift(const std::string& warning) {
   setup_.log.warn("{}", warning);
-  aggregator_.add_incident({Incident::Kind::drift, 0, warning, latest_.step, latest_.elapsed_s});
+  report_.add_incident({Incident::Kind::drift, 0, warning, latest_.step, latest_.elapsed_s});
 }
 
 void LockstepReport::add_costs(PeerSummary& summary) const {
-  summary.host = kSimulatedHost;
-  add_to_summary(setup_.clock.costs(summary.peer), summary);
+  report_.complete(summary, setup_.clock.costs(summary.peer));
 }
 
 // Returns the reports from which a real run finds its bottleneck, with means over all steps.
@@ -123,16 +116,14 @@ std::map<PeerId, StatusReport> LockstepReport::describe_speeds() const {
   return reports;
 }
 
-Accounts LockstepReport::accounts() const {
+std::vector<PeerCosts> LockstepReport::current_costs() const {
   std::vector<PeerCosts> costs;
   for (PeerId peer = 0; peer < peers_; ++peer) costs.push_back(setup_.clock.costs(peer));
-  return accounts_of(costs, setup_.steps, setup_.steps * setup_.run.trainer.gradient_accumulation_steps);
+  return costs;
 }
 
 Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const Evaluation& average,
                                           std::optional<PeerId> server) {
-  for (PeerId peer = 0; peer < peers_; ++peer)
-    GOSSAMER_TRY(aggregator_.add_summary(peer, std::move(peers[peer])));
   const std::string warning = loss_trend_.divergence_warning(setup_.run.external_loop);
   if (!warning.empty()) setup_.log.warn("{}", warning);
 
@@ -145,8 +136,14 @@ Result<RunSummary> LockstepReport::finish(std::vector<PeerSummary> peers, const 
     verdict += "\n" + describe_bottleneck(speeds, {}, hosts, /*is_asynchronous=*/false, imbalance.empty());
     verdict += "\n" + estimate_->details();
   }
-  return aggregator_.finish(average, server, setup_.samples_per_step.front(), 0, verdict, setup_.plan,
-                            accounts(), imbalance);
+  return report_.finish(std::move(peers), current_costs(),
+                        {.average = average,
+                         .server = server,
+                         .micro_batches = setup_.steps * setup_.run.trainer.gradient_accumulation_steps,
+                         .samples_per_step = setup_.samples_per_step.front(),
+                         .verdict = verdict,
+                         .plan = setup_.plan,
+                         .imbalance = imbalance});
 }
 
 }  // namespace gossamer::sim

@@ -1,7 +1,7 @@
-// Writes the records, the curve's times and the summary of a lockstep run.
+// Adds the times to the records and the curve of a lockstep run, and judges its speed.
 //
 // The trainer knows the values of a step long before the StepClock knows its times. This class holds the
-// values until then, and passes complete records to the MetricsAggregator of real runs.
+// values until then, and passes the records to a CohortReport.
 //
 // Not thread-safe.
 #pragma once
@@ -16,9 +16,9 @@
 #include "base/log.h"
 #include "base/result.h"
 #include "runtime/config/run_config.h"
-#include "runtime/monitoring/collector/aggregator.h"
 #include "runtime/monitoring/metrics/loss_trend.h"
 #include "runtime/monitoring/metrics/speedup_estimate.h"
+#include "simulator/cohort_report.h"
 #include "simulator/lockstep/step_clock.h"
 #include "simulator/simulation.h"
 
@@ -44,8 +44,8 @@ class LockstepReport {
   // All that `setup` refers to must outlive this object.
   explicit LockstepReport(const Setup& setup);
 
-  // Errors: io.
-  Result<> open();
+  // Errors: those of CohortReport::open().
+  Result<> open() { return report_.open(); }
 
   // Takes all peers' records of one step, by rank. They lack the times, the throughput and the traffic.
   void add_records(std::vector<messages::Record> records);
@@ -53,7 +53,7 @@ class LockstepReport {
   void add_point(const CurvePoint& point);
   // For StepClockSetup::on_step. Call the two methods above before the clock gets their step.
   void time_step(PeerId peer, std::uint64_t steps);
-  // The error of the aggregator, if any.
+  // The error of the CohortReport, if any.
   const Result<>& status() const { return status_; }
 
   // The consensus distance of the latest complete records, or NaN.
@@ -65,14 +65,15 @@ class LockstepReport {
   const std::vector<CurvePoint>& curve() const { return curve_; }
   // Adds the peer's times and traffic to `summary`.
   void add_costs(PeerSummary& summary) const;
-  // Writes summary.json and report.html. `peers` are complete. `server` has the result if it is set, and
-  // `average` is its evaluation. Errors: io.
+  // Writes summary.json and report.html. `server` has the result if it is set, and `average` is its
+  // evaluation. Errors: io.
   Result<RunSummary> finish(std::vector<PeerSummary> peers, const Evaluation& average,
                             std::optional<PeerId> server);
 
  private:
   struct PendingRecords {
     std::vector<messages::Record> records;  // by rank
+    std::vector<PeerCosts> costs;           // likewise
     std::uint64_t steps_since_last = 0;
     std::size_t untimed = 0;
   };
@@ -83,16 +84,15 @@ class LockstepReport {
 
   void time_record(PeerId peer, std::uint64_t step);
   void time_point(PeerId peer, std::uint64_t step);
-  void write(std::vector<messages::Record> records);
+  void write(PendingRecords complete);
   std::map<PeerId, StatusReport> describe_speeds() const;
-  Accounts accounts() const;
+  std::vector<PeerCosts> current_costs() const;
 
   const Setup setup_;
   const std::size_t peers_;
-  MetricsAggregator aggregator_;
+  CohortReport report_;
   std::map<std::uint64_t, PendingRecords> records_;  // by step
   std::uint64_t last_record_step_ = 0;
-  std::vector<double> last_record_seconds_;       // by rank
   std::map<std::uint64_t, PendingPoint> points_;  // by step
   std::vector<CurvePoint> curve_;
   std::optional<SpeedupEstimate> estimate_;  // of rank 0

@@ -4,31 +4,27 @@ from __future__ import annotations
 
 import collections
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor
 
 from .._core import TaskConfig, TaskPlan
 from .task import Task
-from .task_context import TaskParts, open_parts
+from .task_adapter import TaskAdapter, open_adapter
 from .task_data import describe_samples, to_rows
 from .task_evaluation import Scores
 from .task_memory import check_models_fit
 from .task_model import Tensors
-from .task_passes import PeerSlice
-
-# Selects rows of a matrix with one row per peer. A slice gives a view, and a tensor a copy.
-_Peers = slice | Tensor
 
 
 @contextlib.contextmanager
 def open_stacked(task: Task, config: TaskConfig, ranks: Sequence[int]) -> Iterator[StackedTask]:
     """Raises ConfigError for an unsupported model, or if the samples do not suffice for the run."""
     plan = TaskPlan.create(config, describe_samples(task))
-    with open_parts(task, config) as parts:
-        check_models_fit(parts.model, len(ranks), parts.model.device, config)
-        yield StackedTask(parts, plan, ranks)
+    with open_adapter(task, config) as adapter:
+        check_models_fit(adapter.model, len(ranks), adapter.model.device, config)
+        yield StackedTask(adapter, plan, ranks)
 
 
 class StackedTask:
@@ -41,8 +37,8 @@ class StackedTask:
         buffers: Those of each peer, with the shapes ``(peers, *buffer.shape)``.
     """
 
-    def __init__(self, parts: TaskParts, plan: TaskPlan, ranks: Sequence[int]) -> None:
-        self.model, self._passes, self._tester = parts
+    def __init__(self, adapter: TaskAdapter, plan: TaskPlan, ranks: Sequence[int]) -> None:
+        self._adapter, self.model = adapter, adapter.model
         self._plan = plan
         self._ranks = list(ranks)
         self.steps, self.steps_per_epoch = plan.steps, plan.steps_per_epoch
@@ -62,17 +58,9 @@ class StackedTask:
 
         def compute(batch: int | None) -> tuple[Tensor, Tensor]:
             losses, gradients = weights.new_empty(len(weights)), weights.new_empty(weights.shape)
-
-            def compute_slice(peers: _Peers, arguments: PeerSlice) -> None:
-                out = gradients[peers]
-                own_losses, buffers = self._passes.gradients(arguments, out)
-                losses[peers] = own_losses.to(losses.dtype)
-                if isinstance(peers, Tensor):
-                    gradients[peers] = out
-                for name, values in buffers.items():
-                    self.buffers[name][peers] = values
-
-            self._for_each_slice(weights, batch, compute_slice)
+            for positions, rows, seeds in self._groups(batch):
+                peers = _MatrixRows(positions, weights, self.buffers, gradients)
+                losses[peers.all] = self._adapter.gradients(peers, rows, seeds).to(losses.dtype)
             return losses, gradients
 
         first, *others = self._batches_of(step)
@@ -87,13 +75,11 @@ class StackedTask:
     def losses(self, weights: Tensor, step: int | None) -> Tensor:
         """Returns the losses of ``gradients()``, and leaves the buffers alone."""
         losses = weights.new_zeros(len(weights))
-
-        def add_slice(peers: _Peers, arguments: PeerSlice) -> None:
-            losses[peers] += self._passes.losses(arguments)
-
         batches = self._batches_of(step)
         for batch in batches:
-            self._for_each_slice(weights, batch, add_slice)
+            for positions, rows, seeds in self._groups(batch):
+                peers = _MatrixRows(positions, weights, self.buffers)
+                losses[peers.all] += self._adapter.losses(peers, rows, seeds)
         return losses / len(batches)
 
     def evaluate(self, weights: Tensor, final: bool) -> list[Scores]:
@@ -101,61 +87,74 @@ class StackedTask:
         tests = [self._plan.test_rows(rank, final) for rank in self._ranks]
         scores: dict[int, Scores] = {}
         for positions in _group(test.count for test in tests):
-            peers = self._select(positions)
+            peers = _MatrixRows(positions, weights, self.buffers)
             seeds = [self._plan.test_seed(self._ranks[position]) for position in positions]
             own_tests = [tests[position] for position in positions]
-            scores |= zip(
-                positions, self._tester.evaluate(weights[peers], self._buffers_of(peers), own_tests, seeds)
-            )
+            scores |= zip(positions, self._adapter.evaluate(peers, own_tests, seeds))
         return [scores[position] for position in range(len(tests))]
 
     def evaluate_combined(self, weights: Tensor, buffers: Tensors) -> Scores:
         """Tests one model on the samples of all peers."""
         stacked = {name: values[None] for name, values in buffers.items()}
         tests, seeds = [self._plan.all_test_rows()], [self._plan.test_seed(0)]
-        return self._tester.evaluate(weights[None], stacked, tests, seeds)[0]
+        return self._adapter.evaluate(_MatrixRows([0], weights[None], stacked), tests, seeds)[0]
 
     def _batches_of(self, step: int | None) -> Sequence[int | None]:
         count = self._plan.batches_per_step
         return [None] if step is None else range(step * count, (step + 1) * count)
 
-    def _for_each_slice(
-        self, weights: Tensor, batch: int | None, compute: Callable[[_Peers, PeerSlice], None]
-    ) -> None:
-        """Padding the batches to one size would change the loss and BatchNorm's statistics."""
+    def _groups(self, batch: int | None) -> Iterator[tuple[list[int], Tensor, list[int]]]:
+        """Yields the positions, the samples and the seeds of the peers whose batches have one size.
+
+        Padding the batches would change the loss and BatchNorm's statistics.
+        """
         if batch is None:
             self._whole_passes += 1
         for positions in self._by_shard_size if batch is None else self._by_batch_size:
-            self._for_group(weights, batch, positions, compute)
+            ranks = [self._ranks[position] for position in positions]
+            if batch is None:
+                rows = torch.stack([self._shards[position] for position in positions])
+                seeds = [self._plan.test_seed(rank) ^ self._whole_passes for rank in ranks]
+            else:
+                data, seeds = self._plan.batches(ranks, batch)
+                rows = to_rows(data, len(ranks))
+            yield positions, rows, seeds
 
-    def _for_group(
-        self,
-        weights: Tensor,
-        batch: int | None,
-        positions: list[int],
-        compute: Callable[[_Peers, PeerSlice], None],
+
+class _MatrixRows:
+    """Implements ``PeerState`` for the rows at some ascending ``positions``.
+
+    Attributes:
+        all: Selects those rows.
+    """
+
+    def __init__(
+        self, positions: list[int], weights: Tensor, buffers: Tensors, gradients: Tensor | None = None
     ) -> None:
-        ranks = [self._ranks[position] for position in positions]
-        if batch is None:
-            rows = torch.stack([self._shards[position] for position in positions])
-            seeds = [self._plan.test_seed(rank) ^ self._whole_passes for rank in ranks]
-        else:
-            data, seeds = self._plan.batches(ranks, batch)
-            rows = to_rows(data, len(ranks))
+        self._positions, self._weights, self._buffers = positions, weights, buffers
+        self._gradients = weights[:0] if gradients is None else gradients
+        self.all = self._select(slice(None))
 
-        def compute_slice(part: slice) -> None:
-            peers = self._select(positions[part])
-            compute(peers, PeerSlice(weights[peers], self._buffers_of(peers), rows[part], seeds[part]))
+    def read(self, part: slice) -> tuple[Tensor, Tensors]:
+        rows = self._select(part)
+        return self._weights[rows], {name: values[rows] for name, values in self._buffers.items()}
 
-        self._passes.for_each_slice(seeds, rows.shape[1], compute_slice)
+    def room_for_gradients(self, part: slice, weights: Tensor) -> Tensor:
+        return self._gradients[self._select(part)]
 
-    def _select(self, positions: list[int]) -> _Peers:
+    def write(self, part: slice, gradients: Tensor, buffers: Tensors) -> None:
+        rows = self._select(part)
+        if isinstance(rows, Tensor):
+            self._gradients[rows] = gradients
+        for name, values in buffers.items():
+            self._buffers[name][rows] = values
+
+    def _select(self, part: slice) -> slice | Tensor:
+        """A slice gives a view, and a tensor a copy."""
+        positions = self._positions[part]
         if positions[-1] - positions[0] < len(positions):
             return slice(positions[0], positions[-1] + 1)
-        return torch.tensor(positions, device=self.model.device)
-
-    def _buffers_of(self, peers: _Peers) -> Tensors:
-        return {name: values[peers] for name, values in self.buffers.items()}
+        return torch.tensor(positions, device=self._weights.device)
 
 
 def _group(sizes: Iterable[int]) -> list[list[int]]:

@@ -15,12 +15,11 @@ from .._state.averaged_model import is_copied
 from .._state.stored_form import MODEL_FILE_DTYPES
 from .kernel_device import as_array, kernel_device
 from .task import Task
-from .task_context import TaskParts, open_parts
+from .task_adapter import TaskAdapter, open_adapter
 from .task_data import describe_samples, to_rows
 from .task_evaluation import Scores
 from .task_memory import check_models_fit
 from .task_model import TaskModel, Tensors
-from .task_passes import PeerSlice
 
 _HOST = torch.device("cpu")
 
@@ -28,19 +27,19 @@ _HOST = torch.device("cpu")
 @contextlib.contextmanager
 def open_task(task: Task, config: TaskConfig, simulated: bool) -> Iterator[TorchModel]:
     """Yields what the trainers in this process call. Raises ConfigError for an unsupported model."""
-    with open_parts(task, config) as parts:
-        if parts.model.dtype != torch.float32:
+    with open_adapter(task, config) as adapter:
+        if adapter.model.dtype != torch.float32:
             raise ConfigError(
                 "the task's model is in float64, but the built-in algorithms train in float32; use float32, "
                 "or write the algorithm as a rule, which also runs in float64"
             )
-        place = kernel_device(parts.model.device) if simulated else _HOST
-        check_models_fit(parts.model, config.peers if simulated else 1, place, config)
-        native = TorchModel.create(TaskTrainer(parts, place))
+        place = kernel_device(adapter.model.device) if simulated else _HOST
+        check_models_fit(adapter.model, config.peers if simulated else 1, place, config)
+        native = TorchModel.create(TaskTrainer(adapter, place))
         if place != _HOST:
             native.use_gpu(place.index, torch.cuda.current_stream(place).cuda_stream)
         native.samples = describe_samples(task)
-        _add_tensors(native, parts.model)
+        _add_tensors(native, adapter.model)
         yield native
 
 
@@ -48,6 +47,7 @@ class _Workspace(threading.local):
     """Memory that each thread has to itself."""
 
     def __init__(self, size: int, place: torch.device) -> None:
+        self.place = place
         self._matrix = torch.empty(0, size, dtype=torch.float32, device=place)
 
     def take(self, peers: int) -> Tensor:
@@ -64,62 +64,63 @@ class TaskTrainer:
     the device ``place``. It passes the samples as int64 indices.
     """
 
-    def __init__(self, parts: TaskParts, place: torch.device) -> None:
-        self._model, self._passes, self._tester = parts
-        self._place = place
-        self._workspace = _Workspace(parts.model.size, place)
-        self._buffer_sizes = [value.nbytes for value in parts.model.buffers.values()]
+    def __init__(self, adapter: TaskAdapter, place: torch.device) -> None:
+        self._adapter = adapter
+        self._workspace = _Workspace(adapter.model.size, place)
 
     def compute_gradients(self, batch: PeerBatch, rows: bytearray, seeds: list[int]) -> list[float]:
         """Writes the peers' gradients and new buffers to ``batch``, and returns the losses."""
-        indices = to_rows(rows, len(seeds)).to(self._model.device)
-        losses: dict[int, Tensor] = {}
-
-        def compute(peers: slice) -> None:
-            weights, buffers = self._read(batch, peers.start, self._workspace.take(len(seeds[peers])))
-            arguments = PeerSlice(weights, buffers, indices[peers], seeds[peers])
-            losses[peers.start], new_buffers = self._passes.gradients(arguments, out=weights)
-            self._write(batch, peers.start, weights, new_buffers)
-
-        self._passes.for_each_slice(seeds, indices.shape[1], compute)
-        values: list[float] = torch.cat([losses[first] for first in sorted(losses)]).tolist()
-        return values
+        peers = _CopiedState(batch, self._adapter.model, self._workspace)
+        losses: list[float] = self._adapter.gradients(peers, to_rows(rows, len(seeds)), seeds).tolist()
+        return losses
 
     def evaluate(self, batch: PeerBatch, tests: list[TestRows], seeds: list[int]) -> list[Scores]:
-        matrix = torch.empty(len(seeds), self._model.size, dtype=torch.float32, device=self._place)
-        return self._tester.evaluate(*self._read(batch, 0, matrix), tests, seeds)
+        return self._adapter.evaluate(_CopiedState(batch, self._adapter.model, self._workspace), tests, seeds)
 
     def averaged_buffers(self, buffers: bytearray) -> list[int]:
         """Takes the first peer's buffers, and returns the indices of those that are averaged."""
-        values = self._split_buffers(torch.frombuffer(buffers, dtype=torch.uint8)[None])
+        values = _split_buffers(self._adapter.model, torch.frombuffer(buffers, dtype=torch.uint8)[None])
         return [index for index, value in enumerate(values.values()) if not is_copied(value[0])]
 
-    def _read(self, batch: PeerBatch, first: int, matrix: Tensor) -> tuple[Tensor, Tensors]:
-        """Returns the weights and buffers of as many peers as ``matrix`` has rows, on the model's device."""
-        batch.read_weights(first, as_array(matrix))
-        if not self._buffer_sizes:
-            return matrix.to(self._model.device), {}
-        data = matrix.new_empty(len(matrix), sum(self._buffer_sizes), dtype=torch.uint8)
-        if data.numel():
-            batch.read_buffers(first, as_array(data))
-        return matrix.to(self._model.device), self._split_buffers(data)
 
-    def _write(self, batch: PeerBatch, first: int, gradients: Tensor, buffers: Tensors) -> None:
-        batch.write_gradients(first, as_array(gradients.to(self._place)))
-        if any(self._buffer_sizes):
-            parts = [
+class _CopiedState:
+    """Implements ``PeerState`` with copies of the trainer's vectors."""
+
+    def __init__(self, batch: PeerBatch, model: TaskModel, workspace: _Workspace) -> None:
+        self._batch, self._model, self._workspace = batch, model, workspace
+        self._buffer_bytes = sum(value.nbytes for value in model.buffers.values())
+
+    def read(self, part: slice) -> tuple[Tensor, Tensors]:
+        weights = self._workspace.take(part.stop - part.start)
+        self._batch.read_weights(part.start, as_array(weights))
+        buffers = weights.new_empty(len(weights), self._buffer_bytes, dtype=torch.uint8)
+        if self._buffer_bytes:
+            self._batch.read_buffers(part.start, as_array(buffers))
+        return weights.to(self._model.device), _split_buffers(self._model, buffers)
+
+    def room_for_gradients(self, part: slice, weights: Tensor) -> Tensor:
+        return weights
+
+    def write(self, part: slice, gradients: Tensor, buffers: Tensors) -> None:
+        place = self._workspace.place
+        self._batch.write_gradients(part.start, as_array(gradients.to(place)))
+        if self._buffer_bytes:
+            columns = [
                 _as_bytes(buffers[name]).view(len(gradients), value.nbytes)
                 for name, value in self._model.buffers.items()
             ]
-            batch.write_buffers(first, as_array(torch.cat(parts, dim=1).to(self._place)))
+            self._batch.write_buffers(part.start, as_array(torch.cat(columns, dim=1).to(place)))
 
-    def _split_buffers(self, data: Tensor) -> Tensors:
-        """Returns copies of the buffers, with the shapes ``(peers, *buffer.shape)``."""
-        parts = data.to(self._model.device).split(self._buffer_sizes, dim=1)
-        return {
-            name: part.flatten().clone().view(value.dtype).view(len(data), *value.shape)
-            for (name, value), part in zip(self._model.buffers.items(), parts, strict=True)
-        }
+
+def _split_buffers(model: TaskModel, data: Tensor) -> Tensors:
+    """Returns copies of the buffers, with the shapes ``(peers, *buffer.shape)``."""
+    if not model.buffers:
+        return {}
+    columns = data.to(model.device).split([value.nbytes for value in model.buffers.values()], dim=1)
+    return {
+        name: column.flatten().clone().view(value.dtype).view(len(data), *value.shape)
+        for (name, value), column in zip(model.buffers.items(), columns, strict=True)
+    }
 
 
 def _add_tensors(native: TorchModel, model: TaskModel) -> None:

@@ -115,7 +115,7 @@ def costs_of_a_step(name, peers):
     return {key: count / peers for key, count in (costs(3) - costs(2)).items()}
 
 
-# The most launches, copies between the host and the GPU, and waits of a peer. The default's hops grow with the peers.
+# The most launches, copies to or from the host, and waits of a peer. The default's hops grow with the peers.
 LIMITS = {
     "default": (15, 9, 3),
     "d-psgd": (4, 3, 3),

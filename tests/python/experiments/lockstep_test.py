@@ -14,7 +14,7 @@ from torch.nn.functional import cross_entropy
 
 import gossamer
 from gossamer._experiments import task_slices
-from gossamer._experiments.task_trainer import TaskTrainer
+from gossamer._experiments.task_passes import TaskPasses
 
 FEATURES, CLASSES = 6, 3
 SLOW = {"nic_bandwidth": "1 Mbit/s", "latency": "20 ms"}
@@ -33,13 +33,13 @@ def in_empty_directory(tmp_path, monkeypatch):
 def slices(monkeypatch):
     """Makes the slices small, and records the number of peers in each."""
     sizes = []
-    compute = TaskTrainer._compute_slice
+    compute = TaskPasses.gradients
 
-    def record(self, weights, *others):
-        sizes.append(len(weights))
-        return compute(self, weights, *others)
+    def record(self, peers, out):
+        sizes.append(len(peers.weights))
+        return compute(self, peers, out)
 
-    monkeypatch.setattr(TaskTrainer, "_compute_slice", record)
+    monkeypatch.setattr(TaskPasses, "gradients", record)
     monkeypatch.setattr(task_slices, "_CPU_ELEMENTS", 500)
     return sizes
 

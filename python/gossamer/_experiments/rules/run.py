@@ -163,7 +163,7 @@ class RuleRun:
     def _open_report(
         self, task: StackedTask, config: TaskConfig, directory: Path, transport: str, host: str
     ) -> Iterator[Report]:
-        files = RuleReport.open(config, str(directory), task.model.size, transport, host)
+        files = RuleReport(config, str(directory), task.model.size, transport, host)
         with contextlib.closing(files):
             yield Report(files, directory, task, RulePlan(config, task.steps), self._name)
 

@@ -432,9 +432,9 @@ bool has_checkpoints_of(const std::string& directory, const RunConfig& run) {
   saved->trainer.epochs = run.trainer.epochs;
   saved->trainer.time = run.trainer.time;
   saved->membership.initial_peers = run.membership.initial_peers;
-  // Earlier releases left nothing to a plan, except the hops of a run that was told to wait for them.
+  // Earlier releases left nothing to a plan.
   RunConfig unplanned = run;
-  unplanned.open = {.hops = run.open.hops && !run.open.overlap};
+  unplanned.open = {};
   return to_yaml(*saved) == to_yaml(run) || to_yaml(*saved) == to_yaml(unplanned);
 }
 

@@ -15,7 +15,7 @@ def weights(path):
 @pytest.mark.parametrize("way", ["same command", "saved config"])
 @pytest.mark.parametrize("name", JOBS)
 def test_continues_as_recorded(name, way, tmp_path):
-    saved = GENERATIONS / "unplanned" / name
+    saved = GENERATIONS / "37fc4b21" / name
     shutil.copytree(saved, tmp_path / "out", ignore=shutil.ignore_patterns("expected.*"))
     if way == "same command":
         train(name, tmp_path, 50)  # its checkpoint must pass the settings on

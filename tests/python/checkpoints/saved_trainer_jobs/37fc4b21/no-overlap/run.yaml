@@ -26,7 +26,7 @@ compression:
 mixing:
   order: adapt-then-combine
   optimizer_state_every: 0
-  hops: auto
+  hops: 2
   step_size: auto
 outer:
   lr: 1

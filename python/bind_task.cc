@@ -7,12 +7,14 @@
 #include "python/binding.h"
 #include "python/task_config.h"
 #include "runtime/config/check_run.h"
+#include "runtime/config/composition.h"
 #include "runtime/config/placement.h"
 #include "runtime/launcher/exit_code.h"
 #include "runtime/launcher/stop_signals.h"
 #include "runtime/monitoring/collector/output_dir.h"
 #include "runtime/monitoring/dashboard/watch.h"
 #include "simulator/lockstep/lockstep.h"
+#include "topologies/topology_spec.h"
 #include "trainer/peer_process.h"
 #include "trainer/tasks.h"
 #include "trainer/torch_task.h"
@@ -184,8 +186,7 @@ void bind_torch_model(nb::module_& module) {
   using Kind = UntrainedTensor::Kind;
   nb::enum_<Kind>(module, "UntrainedKind", "See trainer/task.h.")
       .value("BUFFER", Kind::buffer)
-      .value("TEMPORARY_BUFFER", Kind::temporary_buffer)
-      .value("FROZEN", Kind::frozen);
+      .value("TEMPORARY_BUFFER", Kind::temporary_buffer);
   bind_peer_batch(module);
   nb::class_<TorchModel>(module, "TorchModel", "See trainer/torch_task.h.")
       .def_static(
@@ -219,6 +220,15 @@ void bind_torch_model(nb::module_& module) {
             self.untrained.push_back({name, dtype, shape, kind, {bytes, bytes + values.size()}});
           },
           "name"_a, "dtype"_a, "shape"_a, "kind"_a, "values"_a)
+      .def(
+          "add_frozen",
+          [](TorchModel& self, const std::string& name, const std::string& dtype, const TensorShape& shape,
+             const nb::ndarray<std::uint8_t, nb::ndim<1>, nb::c_contig, nb::device::cpu>& values) {
+            const auto bytes = std::as_writable_bytes(std::span(values.data(), values.size()));
+            self.untrained.push_back({name, dtype, shape, Kind::frozen, {}, bytes});
+          },
+          "name"_a, "dtype"_a, "shape"_a, "values"_a.noconvert(), nb::keep_alive<1, 5>(),
+          "Does not copy the values.")
       .def_rw("samples", &TorchModel::samples);
 }
 
@@ -235,6 +245,18 @@ Result<TaskConfig> load_task_config(const std::string& file,
   if (checks) GOSSAMER_TRY(check_run(run));
   if (!simulated) GOSSAMER_TRY(check_dashboard_setting(run.report.watch));
   return TaskConfig{std::move(run)};
+}
+
+Result<> check_algorithm_on_gpu(const RunConfig& run, int index) {
+  GOSSAMER_TRY_ASSIGN(const auto stream, make_cuda_stream(index));
+  GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(run.topology));
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(run, /*device=*/true));
+  const Layout layout = Layout::flat(1);
+  MixerSetup setup = mixer_setup(run, 0, *topology, *codec, layout);
+  setup.stream = stream.get();
+  const auto mixer = compose_mixer(run, setup);
+  if (!mixer && mixer.error().code == Errc::unsupported) return Failure(mixer.error());
+  return {};  // any other error depends on the model, and the run reports it
 }
 
 Result<> prepare_task_output(const TaskConfig& config, const std::string& out, bool force) {
@@ -314,6 +336,12 @@ void bind_task(nb::module_& module) {
       .def_prop_ro("model_seed", [](const TaskConfig& self) { return self.run.seeds.model; })
       .def_prop_ro("partition_seed", [](const TaskConfig& self) { return self.run.seeds.partition; })
       .def_prop_ro("unused_warning", [](const TaskConfig& self) { return self.run.unused_warning; })
+      .def(
+          "check_gpu",
+          [](const TaskConfig& self, int index) {
+            call_runtime([&] { return check_algorithm_on_gpu(self.run, index); });
+          },
+          "index"_a, "Raises an error if the built-in algorithm cannot run on this CUDA device.")
       .def(
           "prepare_output",
           [](const TaskConfig& self, const std::string& out, bool force) {

@@ -21,6 +21,7 @@
 #include "simulator/fiber.h"
 #include "simulator/model_evaluator.h"
 #include "simulator/network.h"
+#include "simulator/predicted_plan.h"
 #include "simulator/simulation.h"
 #include "simulator/step_times.h"
 #include "trainer/task_factory.h"
@@ -181,6 +182,7 @@ class Simulation {
   EventQueue queue_;
   std::unique_ptr<Network> network_;
   std::unique_ptr<SimControlBus> bus_;
+  std::optional<PlanPredictor> predictor_;  // if it corrects the probes
   ConsensusObserver consensus_observer_{[this](PeerId id) { return is_member(id); }};
   std::vector<std::unique_ptr<Peer>> peers_;
   std::vector<std::unique_ptr<Peer>> past_;  // earlier incarnations, still referenced by events

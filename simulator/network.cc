@@ -263,11 +263,13 @@ class SimFabric final : public Fabric {
   }
 
   Result<std::unique_ptr<Region>> allocate_device(std::size_t size) override {
-    const std::shared_ptr<DeviceMemory> device = network_.device_;
-    if (!device) return Fabric::allocate_device(size);
-    GOSSAMER_TRY_ASSIGN(std::byte* const data, device->allocate(size));
+    DeviceStream* const stream = network_.device_stream_;
+    if (stream == nullptr) return Fabric::allocate_device(size);
+    GOSSAMER_TRY_ASSIGN(std::byte* const data, stream->allocate(size));
     auto memory = std::make_shared<Memory>();
-    memory->owned_on_device.reset(data, [device](std::byte* unused) { device->release(unused); });
+    memory->owned_on_device.reset(data, [stream](std::byte* unused) { stream->release(unused); });
+    stream->clear(data, size);
+    GOSSAMER_TRY(stream->finish());  // DeviceMemory::copy() does not wait for the stream
     memory->view = {data, size, MemoryKind::cuda};
     return keep(std::move(memory));
   }
@@ -329,9 +331,7 @@ Network::Network(EventQueue& queue, const NetworkOptions& options, const FaultPl
       wake_(std::move(wake)),
       endpoints_(peers),
       wires_(queue, options, peers) {
-  bool lossy = faults.loss > 0 || !faults.partitions.empty();
-  for (const LinkOptions& link : options.links)
-    if (link.loss.value_or(0) > 0) lossy = true;
+  const bool lossy = faults.loss > 0 || !faults.partitions.empty() || options.has_lossy_link();
   reliable_ = !lossy || !faults.repair;
 }
 

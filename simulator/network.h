@@ -16,6 +16,7 @@
 
 #include "base/ids.h"
 #include "base/random.h"
+#include "kernels/device/stream.h"
 #include "simulator/emulation.h"
 #include "simulator/events.h"
 #include "simulator/network_options.h"
@@ -51,8 +52,12 @@ class Network {
   // Charges payloads the bytes of a larger model. Notifications are not scaled.
   void emulate(const EmulatedPayloads& payloads) { emulated_ = payloads; }
 
-  // Lets the fabrics allocate memory on this GPU. Call it before make_fabric().
-  void use_device(std::shared_ptr<DeviceMemory> device) { device_ = std::move(device); }
+  // Lets the fabrics allocate memory on this GPU, through a stream that must outlive the network. Call it
+  // before make_fabric().
+  void use_device(std::shared_ptr<DeviceMemory> device, DeviceStream& stream) {
+    device_ = std::move(device);
+    device_stream_ = &stream;
+  }
   // The first failure of a copy on that GPU.
   const Result<>& device_status() const { return device_status_; }
 
@@ -102,6 +107,7 @@ class Network {
                std::uint64_t bytes);
 
   std::shared_ptr<DeviceMemory> device_;
+  DeviceStream* device_stream_ = nullptr;
   Result<> device_status_;
   EventQueue& queue_;
   const NetworkOptions& options_;

@@ -217,6 +217,14 @@ void add_rack(const YamlMap& map, std::set<PeerId>& in_racks, NetworkOptions& ne
   network.racks.push_back(std::move(rack));
 }
 
+void add_nics(const YamlMap& map, NetworkOptions& network) {
+  const auto bandwidth = static_cast<double>(map.require("bandwidth").rate());
+  for (const PeerId peer : read_peers(map.require("peers"), network.members))
+    if (!network.nics.emplace(peer, bandwidth).second)
+      return map.find("peers").fail(
+          fmt::format("peer {} already has a NIC; list it only once", peer_label(network.members, peer)));
+}
+
 void add_link(const YamlMap& map, NetworkOptions& network) {
   LinkOptions link;
   link.from = read_peer(map.require("from"), network.members);
@@ -290,7 +298,7 @@ void add_crash(const YamlMap& map, FaultPlan& faults) {
 bool is_routed_by_default(const YamlMap& top, const NetworkOptions& network) {
   return network.racks.empty() && std::ranges::any_of(network.links, [&](const LinkOptions& link) {
            return (link.latency && !top.has("latency")) ||
-                  (link.bandwidth && !top.has("bandwidth") && !top.has("nic_bandwidth"));
+                  (link.bandwidth && !top.has("bandwidth") && !top.has("nic_bandwidth") && !top.has("nics"));
          });
 }
 
@@ -336,8 +344,19 @@ SpeedChange NetworkOptions::speed_at(Duration elapsed) const {
   return next == changes.begin() ? SpeedChange() : *std::prev(next);
 }
 
+bool FaultPlan::empty() const {
+  return loss == 0 && duplicate == 0 && reorder == 0 && reject == 0 && reset == 0 && broken_puts == 0 &&
+         partitions.empty() && pauses.empty() && crashes.empty() && late_starts.empty() &&
+         broken_links.empty() && closed_ports.empty();
+}
+
+bool NetworkOptions::has_lossy_link() const {
+  return std::ranges::any_of(links, [](const LinkOptions& link) { return link.loss.value_or(0) > 0; });
+}
+
 bool NetworkOptions::describes_hosts() const {
-  const bool has_limits = bandwidth > 0 || nic_bandwidth > 0 || per_message > Duration::zero();
+  const bool has_limits =
+      bandwidth > 0 || nic_bandwidth > 0 || !nics.empty() || per_message > Duration::zero();
   return has_limits || latency.mean() > NetworkOptions().latency.mean() || !links.empty() || !racks.empty() ||
          compute.random();
 }
@@ -345,8 +364,7 @@ bool NetworkOptions::describes_hosts() const {
 bool NetworkOptions::random() const {
   const auto drawn = [](const auto& one) { return one.latency && one.latency->random(); };
   return latency.random() || compute.random() || (control && control->random()) ||
-         std::ranges::any_of(racks, drawn) || std::ranges::any_of(links, drawn) ||
-         std::ranges::any_of(links, [](const LinkOptions& link) { return link.loss.value_or(0) > 0; });
+         std::ranges::any_of(racks, drawn) || std::ranges::any_of(links, drawn) || has_lossy_link();
 }
 
 std::size_t NetworkOptions::rack_of(PeerId peer) const {
@@ -372,6 +390,7 @@ Result<NetworkOptions> parse_network(std::string_view yaml, const std::string& o
   network.latency = read_delay(top, "latency", network.latency);
   network.bandwidth = read_bandwidth(top, "bandwidth");
   network.nic_bandwidth = read_bandwidth(top, "nic_bandwidth");
+  for (const YamlMap& map : top.maps("nics")) add_nics(map, network);
   network.per_message = top.duration("per_message", network.per_message);
   network.in_order = top.boolean("in_order", network.in_order);
   network.puts_in_flight_max =
@@ -471,6 +490,7 @@ Result<> validate(const NetworkOptions& network, const FaultPlan& faults, std::s
                     network.peers, peers));
   for (const StragglerOptions& straggler : network.stragglers)
     GOSSAMER_TRY(check("network: stragglers", straggler.peer));
+  if (!network.nics.empty()) GOSSAMER_TRY(check("network: nics", network.nics.rbegin()->first));
   for (const RackOptions& rack : network.racks)
     for (const PeerId peer : rack.peers) GOSSAMER_TRY(check("network: racks", peer));
   for (const LinkOptions& link : network.links) {

@@ -3,6 +3,7 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <map>
 #include <optional>
 #include <set>
 #include <string>
@@ -60,9 +61,10 @@ struct SpeedChange {
 
 struct NetworkOptions {
   Delay latency{.base = std::chrono::microseconds(50)};
-  double bandwidth = 0;      // per link, in bytes per second; 0 is unlimited
-  double nic_bandwidth = 0;  // per NIC and direction, in bytes per second; 0 is unlimited
-  Duration per_message{};    // fixed send overhead
+  double bandwidth = 0;                // per link, in bytes per second; 0 is unlimited
+  double nic_bandwidth = 0;            // per NIC and direction, in bytes per second; 0 is unlimited
+  std::map<PeerId, double> nics = {};  // replaces that for some peers
+  Duration per_message{};              // fixed send overhead
   // Parameter count of the emulated model (`emulated_model`); 0 uses the trained model's size.
   double parameters = 0;
   bool in_order = true;                                    // each link is FIFO
@@ -82,12 +84,14 @@ struct NetworkOptions {
   std::size_t peers = 0;               // the only valid peer count, from `peers` or `slurm`; 0 allows any
   std::vector<PeerSpec> members = {};  // if `peers` is a list; `topology design` copies it
 
+  double nic_of(PeerId peer) const { return nics.contains(peer) ? nics.at(peer) : nic_bandwidth; }
   // Returns the index of the peer's rack, or racks.size() if it has none.
   std::size_t rack_of(PeerId peer) const;
   // Returns the factors that apply at a time since the start of the run.
   SpeedChange speed_at(Duration elapsed) const;
   // Whether any delay or loss is random.
   bool random() const;
+  bool has_lossy_link() const;
   // Whether a link is slower than by default, or the step times vary. Otherwise a plan takes it for one host.
   bool describes_hosts() const;
 };
@@ -157,6 +161,8 @@ struct FaultPlan {
   std::vector<LinkFault> broken_links;
   // The peers that accept no connections, as behind NAT. Two of them cannot send models to each other.
   std::set<PeerId> closed_ports = {};
+
+  bool empty() const;
 };
 
 // Paths in `yaml` are relative to `directory`.

@@ -99,6 +99,12 @@ PlanPredictor::PlanPredictor(const NetworkOptions& network, std::size_t peers) :
   predict_probes(router, partners, all_links_);
 }
 
+void PlanPredictor::correct(ProbedLink& link) const {
+  const auto found = std::ranges::find(all_links_, std::pair(link.from, link.to),
+                                       [](const ProbedLink& each) { return std::pair(each.from, each.to); });
+  if (found != all_links_.end()) link = *found;
+}
+
 Result<Measurements> PlanPredictor::measure_links(const RunConfig& run, const Layout& model) const {
   Measurements measured{.overlap = {.links = links_before_probes(run, network_.describes_hosts())}};
   const auto elements = static_cast<double>(model.size());
@@ -137,6 +143,12 @@ Result<ExchangePlan> PlanPredictor::predict(const RunConfig& run, const Layout& 
   }
   if (lacks_step_times(run, measured)) facts.links = OverlapFacts::Links::unknown;
   return ExchangePlan{.measured = measured, .choices = resolve(run, measured), .is_final = true};
+}
+
+bool has_predictable_probes(const SimulationSetup& setup) {
+  const NetworkOptions& network = setup.network;
+  return setup.faults.empty() && !network.has_lossy_link() && network.changes.empty() &&
+         network.parameters == 0 && network.per_message == Duration::zero();
 }
 
 Result<RunConfig> planned_run(const SimulationSetup& setup) {

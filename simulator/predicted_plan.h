@@ -1,8 +1,8 @@
 // Predicts the plan (runtime/plan/plan.h) that a run without faults makes on a modelled network.
 //
 // On the engine, the production Planner probes the links and times the steps. Lockstep and the design of
-// graphs send no probes, so they take the rates of the links from the model. The choices are the same, unless
-// the run is so close to a threshold that the error of a probe decides.
+// graphs send no probes, so they take the rates of the links from the model. The engine corrects its probes
+// with the same rates, so that a run has one plan however it is simulated.
 #pragma once
 
 #include <cstddef>
@@ -27,6 +27,9 @@ class PlanPredictor {
   // SimulationSetup. Errors: those of estimate_costs(). REQUIRES: `run` has as many peers.
   Result<ExchangePlan> predict(const RunConfig& run, const Layout& model, std::uint64_t seed) const;
 
+  // Gives `link` its predicted rates, if a run without faults would probe it.
+  void correct(ProbedLink& link) const;
+
  private:
   Result<Measurements> measure_links(const RunConfig& run, const Layout& model) const;
 
@@ -34,6 +37,9 @@ class PlanPredictor {
   std::vector<ProbedLink> first_links_;  // what every run probes
   std::vector<ProbedLink> all_links_;    // and what one does that has found a slow link among those
 };
+
+// Whether nothing but the rates of the links decides what their probes should find.
+bool has_predictable_probes(const SimulationSetup& setup);
 
 // Returns `setup.run` with the predicted choices, and with none left open. If the number of fragments would
 // follow the run, which only the engine can do, returns `setup.run` as it is, with `open.fragments`.

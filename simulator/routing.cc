@@ -1,6 +1,7 @@
 #include "simulator/routing.h"
 
 #include <algorithm>
+#include <array>
 #include <boost/graph/adjacency_list.hpp>
 #include <boost/graph/dijkstra_shortest_paths_no_color_map.hpp>
 #include <limits>
@@ -75,7 +76,15 @@ const std::vector<PeerId>& Router::shortest_path_tree(PeerId source) {
 }
 
 std::optional<Route> Router::route(PeerId from, PeerId to) {
-  if (!network_.routed || from == to) return switched_route(from, to);
+  std::optional<Route> found =
+      network_.routed && from != to ? routed_route(from, to) : switched_route(from, to);
+  if (!found) return found;
+  found->sender_nic = network_.nic_of(from);
+  found->receiver_nic = network_.nic_of(to);
+  return found;
+}
+
+std::optional<Route> Router::routed_route(PeerId from, PeerId to) {
   const bool direct = hops_.contains({from, to});
   Route route;
   for (PeerId peer = to; peer != from;) {
@@ -92,7 +101,7 @@ std::optional<Route> Router::route(PeerId from, PeerId to) {
 }
 
 Route Router::longest_route() {
-  Route longest;
+  Route longest{.sender_nic = network_.nic_of(0)};
   for (PeerId peer = 1; peer < uplinks_.size(); ++peer)
     if (auto found = route(0, peer); found && found->mean_latency() >= longest.mean_latency())
       longest = *std::move(found);
@@ -105,7 +114,8 @@ double Router::throughput(const Route& route, std::span<const std::size_t> users
     if (bandwidth > 0) lowest = std::min(lowest, bandwidth);
   };
   limit_to(route.bandwidth);
-  limit_to(network_.nic_bandwidth);
+  limit_to(route.sender_nic);
+  limit_to(route.receiver_nic);
   for (const std::size_t link : route.shared)
     limit_to(shared_bandwidths_[link] / (users.empty() ? 1 : static_cast<double>(users[link])));
   return lowest;
@@ -114,19 +124,25 @@ double Router::throughput(const Route& route, std::span<const std::size_t> users
 NetworkTimes network_times(const NetworkOptions& network, std::size_t peers, double payload_bytes) {
   const auto transmit = [&](double bandwidth) { return bandwidth > 0 ? payload_bytes / bandwidth : 0; };
   NetworkTimes times{.peers = peers,
-                     .nic = transmit(network.nic_bandwidth),
+                     .nic = network.nics.empty() ? transmit(network.nic_bandwidth) : 0,
                      .payload_bytes = payload_bytes,
                      .per_message = seconds(network.per_message)};
   times.compute.assign(peers, seconds(network.compute.mean()));
   for (const auto& straggler : network.stragglers) times.compute[straggler.peer] *= straggler.factor;
   Router router(network, peers);
   for (const double bandwidth : router.shared_bandwidths()) times.shared.push_back(transmit(bandwidth));
+  // NICs that differ count as shared links, with one for each direction.
+  const std::size_t first_nic = times.shared.size();
+  for (PeerId peer = 0; peer < peers && !network.nics.empty(); ++peer)
+    times.shared.insert(times.shared.end(), 2, transmit(network.nic_of(peer)));
   for (PeerId from = 0; from < peers; ++from) {
     times.rack.push_back(network.rack_of(from));
     for (PeerId to = 0; to < peers; ++to) {
       Route route = router.route(from, to).value();
       times.latency.push_back(seconds(route.mean_latency()));
       times.link.push_back(transmit(route.bandwidth));
+      if (!network.nics.empty() && from != to)
+        route.shared.append_range(std::array{first_nic + 2 * from, first_nic + 2 * to + 1});
       times.route.push_back(std::move(route.shared));
     }
   }

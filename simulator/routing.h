@@ -17,6 +17,9 @@ struct Route {
   double bandwidth = 0;             // limit for this pair alone, in bytes per second; 0 is unlimited
   std::optional<double> loss;       // end-to-end probability; set only if a link overrides it
   std::vector<std::size_t> shared;  // indices into Router::shared_bandwidths(), in path order
+  // The bytes per second of the NICs at its ends; 0 is unlimited.
+  double sender_nic = 0;
+  double receiver_nic = 0;
 
   Duration mean_latency() const;
   Duration draw_latency(Random& random) const;
@@ -49,6 +52,7 @@ class Router {
   };
 
   Route switched_route(PeerId from, PeerId to) const;
+  std::optional<Route> routed_route(PeerId from, PeerId to);
   const std::vector<PeerId>& shortest_path_tree(PeerId source);
 
   const NetworkOptions& network_;

@@ -119,6 +119,7 @@ std::vector<PeerModel> models_of(const std::vector<const Peer*>& peers) {
 // may all probe its uplink at once.
 bool has_low_bandwidth(const NetworkOptions& network, double elements) {
   std::vector<double> limits = {network.bandwidth, network.nic_bandwidth};
+  for (const auto& [peer, bandwidth] : network.nics) limits.push_back(bandwidth);
   for (const LinkOptions& link : network.links) limits.push_back(link.bandwidth.value_or(0));
   for (const auto* switches : {&network.racks, &network.pods})
     for (const RackOptions& rack : *switches)
@@ -167,6 +168,7 @@ Result<> Simulation::build_network() {
   const auto wake_up = [this](PeerId id) { wake(id); };
   network_ = std::make_unique<Network>(queue_, setup_.network, setup_.faults, n, setup_.seed, wake_up);
   network_->set_link_timeout(run_.timeouts.heartbeat);
+  if (!setup_.keeps_probes && has_predictable_probes(setup_)) predictor_.emplace(setup_.network, n);
   const MeasuredNetwork measured = measure_network(run_, setup_.network, n);
   round_trip_ = measured.round_trip;
   run_.network.bandwidth_delay = measured.bandwidth_delay;
@@ -183,7 +185,7 @@ Result<> Simulation::compose() {
   TaskFactory::Inputs inputs{.data = setup_.data, .peers_in_process = n};
   if (const SharedGpu* const gpu = setup_.gpu()) {
     GOSSAMER_TRY_ASSIGN(auto memory, make_cuda_memory({.device = gpu->index}));
-    network_->use_device(std::move(memory));
+    network_->use_device(std::move(memory), *gpu->stream);
   } else if (setup_.torch && run_.check_memory) {
     // The model, its gradient and the outcome's copy. What the exchange adds depends on the algorithm.
     constexpr double kBytesPerParameterMin = 3 * sizeof(float);
@@ -324,6 +326,7 @@ Result<std::unique_ptr<ExchangeSession>> Simulation::join(Peer& peer, SessionOpt
   if (const SharedGpu* const gpu = setup_.gpu()) {
     GOSSAMER_TRY_ASSIGN(env.stream, gpu->make_stream());
   }
+  if (predictor_) env.correct_probe = std::bind_front(&PlanPredictor::correct, &*predictor_);
   peer.fabric = env.fabric.get();
   for (const LateStart& late : setup_.faults.late_starts)
     if (const Time start = EventQueue::kStart + late.at; late.peer == peer.id && queue_.now() < start)

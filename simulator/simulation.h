@@ -59,6 +59,7 @@ struct SimulationSetup {
   // Test hook that replaces `out`: each rank's output directory, where it saves and resumes checkpoints.
   std::vector<std::string> disks = {};
   std::vector<ExportFault> export_faults = {};
+  bool keeps_probes = false;  // test hook: the plan uses the results of its probes, errors included
   // Test hook that wraps each mixer. The observer sees the wrapper.
   std::function<std::unique_ptr<Mixer>(PeerId, std::unique_ptr<Mixer>)> wrap;
   Observer* observer = nullptr;  // optional; not owned

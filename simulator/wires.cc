@@ -29,6 +29,11 @@ Duration Wires::time_for(std::size_t bytes, double bandwidth) const {
   return from_seconds(static_cast<double>(bytes) / (factor * bandwidth));
 }
 
+// A burst has been arriving for as long as it took to send, so only a slower NIC needs time beyond now.
+Time Wires::earliest_end(Duration sending, Duration receiving) const {
+  return queue_.now() + std::max(receiving - sending, Duration::zero());
+}
+
 // Returns when `bytes` sent now will have crossed all shared links, with cut-through forwarding.
 Time Wires::cross_shared_links(const Route& route, std::size_t bytes) {
   Time done = queue_.now();
@@ -51,7 +56,7 @@ void Wires::send(std::shared_ptr<Message> message) {
     ++nic.moving_puts;
     ++message->receiver->moving_puts;
   }
-  if (options_.nic_bandwidth <= 0 && options_.per_message == Duration{}) {
+  if (path.route.sender_nic <= 0 && path.route.receiver_nic <= 0 && options_.per_message == Duration{}) {
     message->link_free_ = std::max(message->link_free_, cross_shared_links(path.route, message->bytes));
     return leave(std::move(message));
   }
@@ -70,7 +75,7 @@ void Wires::send_burst(Nic& nic) {
   nic.turns.pop_front();
   message->burst_ = std::min(message->unsent_, std::max(kBurst, message->bytes / kMaxBursts));
   const bool is_first = message->unsent_ == message->bytes;
-  const Duration needed = time_for(message->burst_, options_.nic_bandwidth);
+  const Duration needed = time_for(message->burst_, message->path->route.sender_nic);
   const Duration begins = is_first ? options_.per_message : Duration{};
   queue_.at(queue_.now() + begins + needed, [this, message, needed] { end_burst(message, needed); });
 }
@@ -85,8 +90,9 @@ void Wires::end_burst(const std::shared_ptr<Message>& message, Duration needed) 
     message->link_free_ = std::max(message->link_free_, crossed);
     leave(message);
   } else {
-    queue_.at(crossed + message->latency, [this, receiver = message->receiver, needed] {
-      receiver->receive_idle = std::max(queue_.now(), receiver->receive_idle + needed);
+    const Duration receiving = time_for(message->burst_, message->path->route.receiver_nic);
+    queue_.at(crossed + message->latency, [this, receiver = message->receiver, needed, receiving] {
+      receiver->receive_idle = std::max(earliest_end(needed, receiving), receiver->receive_idle + receiving);
     });
   }
   if (waiting.empty()) {
@@ -113,11 +119,14 @@ void Wires::leave(std::shared_ptr<Message> message) {
 // Queues the last burst of a message at the receiver's NIC, then delivers the message.
 void Wires::reach(const std::shared_ptr<Message>& message) {
   Time& idle = message->receiver->receive_idle;
-  idle = idle + time_for(message->burst_, options_.nic_bandwidth);
+  const Route& route = message->path->route;
+  const Duration receiving = time_for(message->burst_, route.receiver_nic);
+  idle = idle + receiving;
   // A burst counts only when its last byte arrives, so the NIC may seem idle while it receives one. If a
   // notification declared that time lost, it would delay the data by up to a whole burst.
   const bool is_between_bursts = !message->is_put && message->receiver->moving_puts > 0;
-  if (!is_between_bursts) idle = std::max(queue_.now(), idle);
+  if (!is_between_bursts)
+    idle = std::max(earliest_end(time_for(message->burst_, route.sender_nic), receiving), idle);
   if (idle <= queue_.now()) return land(*message);
   queue_.at(idle, [message] { land(*message); });
 }

@@ -1,6 +1,6 @@
 // The time that a message takes on a simulated network.
 //
-// A message passes through the sender's NIC (nic_bandwidth), the link (bandwidth), the uplinks of both racks
+// A message passes through the sender's NIC, the link (bandwidth), the uplinks of both racks
 // if they differ, the propagation latency and the receiver's NIC. Each of these resources serializes its
 // traffic. The caller draws the latency, and decides what the message carries.
 //
@@ -82,8 +82,9 @@ class Wires {
 
  private:
   Duration time_for(std::size_t bytes, double bandwidth) const;
+  Time earliest_end(Duration sending, Duration receiving) const;
   Time cross_shared_links(const Route& route, std::size_t bytes);
-  // A message passes through these stages in order. send_burst() is skipped if the NIC has no limit.
+  // A message passes through these stages in order. send_burst() is skipped if neither NIC has a limit.
   void send_burst(Nic& nic);
   void end_burst(const std::shared_ptr<Message>& message, Duration needed);
   void leave(std::shared_ptr<Message> message);

@@ -27,7 +27,7 @@ Result<> LocalStep::clip_own_gradient() {
 void LocalStep::scale_optimizer() {
   if (options_.name != "adamw") return;
   const Multipliers used =
-      update_.scale({.second_moment = kAdamBeta2, .epsilon = kAdamEpsilon, .adam = true});
+      update_.scale({.second_moment = options_.beta2, .epsilon = options_.epsilon, .adam = true});
   optimizer_.set_lr_scale(used.lr_scale, used.second_moment);
 }
 
@@ -35,7 +35,7 @@ ParameterGroup LocalStep::describe_optimizer() const {
   const double lr = trainer_.learning_rate();
   if (options_.name != "adamw")
     return {.momentum = static_cast<float>(options_.momentum), .nesterov = options_.nesterov, .lr = lr};
-  return {.momentum = static_cast<float>(kAdamBeta1),
+  return {.momentum = static_cast<float>(options_.beta1),
           .decay = static_cast<float>(lr * options_.weight_decay),
           .lr = lr};
 }
@@ -45,7 +45,7 @@ Result<> LocalStep::update(bool defers) {
   scale_optimizer();
   const ParameterGroup group = describe_optimizer();
   optimizer_.set_momentum_split(update_.momentum_split(group.momentum));
-  GOSSAMER_TRY(update_.begin(group));
+  GOSSAMER_TRY(update_.begin(group, options_.decay_vectors));
   if (defers)
     trainer_.defer_update();
   else

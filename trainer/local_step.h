@@ -22,6 +22,10 @@
 
 namespace gossamer {
 
+// The samples are complete at once. They are held like those of a PyTorch script, so that a task trains as
+// that script would.
+inline constexpr auto kLocalStepArrival = UpdateStatistics::SampleArrival::next_step;
+
 class LocalStep {
  public:
   // The arguments must outlive this object. `trainer` runs `optimizer` in `stream`, on a model with `layout`.

@@ -28,6 +28,20 @@ class OptimizerBase : public Optimizer {
     return moments;
   }
 
+  void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
+             std::span<float> model) final {
+    GOSSAMER_CHECK(stream.kind() == (stream_ ? stream_->kind() : MemoryKind::host),
+                   "the stream must use the optimizer's device");
+    GOSSAMER_CHECK(gradient.size() == model.size() && offset <= count_ && model.size() <= count_ - offset,
+                   "gradient and model must cover the same valid parameter range");
+    for (std::size_t done = 0; done < model.size();) {
+      const Run& run = *std::ranges::upper_bound(runs_, offset + done, {}, &Run::end);
+      const std::size_t count = std::min(run.end - offset, model.size()) - done;
+      update(stream, offset + done, gradient.subspan(done, count), model.subspan(done, count), run.decays);
+      done += count;
+    }
+  }
+
   void save(const StateWriter& writer, bool with_moments) const final {
     stored::OptimizerState state;
     state.set_kind(kind_);
@@ -55,23 +69,28 @@ class OptimizerBase : public Optimizer {
   }
 
  protected:
-  OptimizerBase(StateKind kind, std::size_t count, Stream* stream)
-      : kind_(kind), count_(count), stream_(stream) {}
+  OptimizerBase(StateKind kind, const OptimizerOptions& options, const Layout& model, Stream* stream)
+      : kind_(kind), count_(model.size()), stream_(stream) {
+    for (const Tensor& tensor : model.tensors()) {
+      const bool decays = options.decay_vectors || tensor.shape.size() > 1;
+      if (runs_.empty() || runs_.back().decays != decays) runs_.push_back({.decays = decays});
+      runs_.back().end = tensor.offset + tensor.count;
+    }
+  }
+
+  // Like apply(), for a range in which either all weights decay or none.
+  virtual void update(Stream& stream, std::size_t offset, std::span<const float> gradient,
+                      std::span<float> model, bool decays) = 0;
 
   void add_buffer(std::size_t count) { buffers_.emplace_back(stream_, count); }
 
-  // Calls step(i) for all elements of a range.
+  // Calls step(i) for each i below `count`.
   template <class Step>
-  void each(Stream& stream, std::size_t offset, std::span<const float> gradient, std::span<float> model,
-            const Step step) const {
-    GOSSAMER_CHECK(stream.kind() == (stream_ ? stream_->kind() : MemoryKind::host),
-                   "the stream must use the optimizer's device");
-    GOSSAMER_CHECK(gradient.size() == model.size() && offset <= count_ && model.size() <= count_ - offset,
-                   "gradient and model must cover the same valid parameter range");
+  static void each(Stream& stream, std::size_t count, const Step step) {
     if (stream.kind() == MemoryKind::host)
-      for (std::size_t i = 0; i < model.size(); ++i) step(i);
+      for (std::size_t i = 0; i < count; ++i) step(i);
     else
-      static_cast<DeviceStream&>(stream).launch(device::Each<Step>{step, model.size()});
+      static_cast<DeviceStream&>(stream).launch(device::Each<Step>{step, count});
   }
 
   const StateKind kind_;
@@ -81,6 +100,12 @@ class OptimizerBase : public Optimizer {
   std::uint64_t steps_ = 0;
 
  private:
+  // Adjacent tensors that weight decay treats alike.
+  struct Run {
+    std::size_t end = 0;
+    bool decays = true;
+  };
+
   Result<> load_moments(const StateReader& reader) {
     for (std::size_t i = 0; i < buffers_.size(); ++i) {
       const StateReader moment = reader.scope("moment", i);
@@ -93,17 +118,19 @@ class OptimizerBase : public Optimizer {
     }
     return {};
   }
+
+  std::vector<Run> runs_;
 };
 
 // SGD with momentum as in torch.optim.SGD: unlike Sutskever et al. 2013, the buffer omits the learning rate.
 class Sgd final : public OptimizerBase {
  public:
-  Sgd(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : OptimizerBase(stored::OptimizerState::SGD, count, stream),
+  Sgd(const OptimizerOptions& options, const Layout& model, Stream* stream)
+      : OptimizerBase(stored::OptimizerState::SGD, options, model, stream),
         step_{.decay = static_cast<float>(options.weight_decay),
               .momentum = static_cast<float>(options.momentum),
               .nesterov = options.nesterov} {
-    add_buffer(options.momentum > 0 ? count : 0);
+    add_buffer(options.momentum > 0 ? count_ : 0);
   }
 
   void begin(double learning_rate) override {
@@ -111,13 +138,14 @@ class Sgd final : public OptimizerBase {
     ++steps_;
   }
 
-  void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
-             std::span<float> model) override {
+  void update(Stream& stream, std::size_t offset, std::span<const float> gradient, std::span<float> model,
+              bool decays) override {
     device::SgdStep step = step_;
+    if (!decays) step.decay = 0;
     step.g = gradient.data();
     step.x = model.data();
     step.v = step.momentum > 0 ? buffers_[0].span().data() + offset : nullptr;
-    if (!split_) return each(stream, offset, gradient, model, step);
+    if (!split_) return each(stream, model.size(), step);
 
     // The kernel adds the gradient with a weight of 1, so the buffer is divided by the weight meanwhile.
     const auto weight = static_cast<float>(split_->gradient_weight);
@@ -125,7 +153,7 @@ class Sgd final : public OptimizerBase {
     step.momentum = static_cast<float>(split_->inner) / weight;
     step.lr *= weight;
     step.nesterov = false;
-    each(stream, offset, gradient, model, step);
+    each(stream, model.size(), step);
     scale(stream, weight, buffer);
   }
 
@@ -139,35 +167,36 @@ class Sgd final : public OptimizerBase {
 // Adam (Kingma and Ba 2015) with decoupled weight decay (Loshchilov and Hutter 2019).
 class AdamW final : public OptimizerBase {
  public:
-  AdamW(const OptimizerOptions& options, std::size_t count, Stream* stream)
-      : OptimizerBase(stored::OptimizerState::ADAMW, count, stream),
+  AdamW(const OptimizerOptions& options, const Layout& model, Stream* stream)
+      : OptimizerBase(stored::OptimizerState::ADAMW, options, model, stream),
         options_(options),
-        step_{.beta1 = static_cast<float>(kAdamBeta1), .beta2 = static_cast<float>(kAdamBeta2)} {
-    add_buffer(count);
-    add_buffer(count);
+        step_{.beta1 = static_cast<float>(options.beta1), .beta2 = static_cast<float>(options.beta2)} {
+    add_buffer(count_);
+    add_buffer(count_);
   }
 
   void begin(double learning_rate) override {
     ++steps_;
     const double t = static_cast<double>(steps_);
     step_.decay_factor = static_cast<float>(1 - learning_rate * options_.weight_decay);
-    step_.epsilon = static_cast<float>(lr_scale_ * kAdamEpsilon);
+    step_.epsilon = static_cast<float>(lr_scale_ * options_.epsilon);
     step_.lr = static_cast<float>(lr_scale_ * learning_rate / (1 - std::pow(beta1_, t)));
     step_.bias_correction = static_cast<float>(1 / std::sqrt(1 - std::pow(beta2_, t)));
   }
 
-  void apply(Stream& stream, std::size_t offset, std::span<const float> gradient,
-             std::span<float> model) override {
+  void update(Stream& stream, std::size_t offset, std::span<const float> gradient, std::span<float> model,
+              bool decays) override {
     device::AdamwStep step = step_;
+    if (!decays) step.decay_factor = 1;
     step.g = gradient.data();
     step.x = model.data();
     step.m = buffers_[0].span().data() + offset;
     step.v = buffers_[1].span().data() + offset;
-    each(stream, offset, gradient, model, step);
+    each(stream, model.size(), step);
   }
 
   void set_momentum_split(const std::optional<MomentumSplit>& split) override {
-    beta1_ = split ? split->inner : kAdamBeta1;
+    beta1_ = split ? split->inner : options_.beta1;
     step_.beta1 = static_cast<float>(beta1_);
   }
 
@@ -183,31 +212,32 @@ class AdamW final : public OptimizerBase {
   OptimizerOptions options_;
   device::AdamwStep step_;
   double lr_scale_ = 1;
-  double beta1_ = kAdamBeta1;
-  double beta2_ = kAdamBeta2;
+  double beta1_ = options_.beta1;
+  double beta2_ = options_.beta2;
 };
 
 }  // namespace
 
-Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
-                                                  std::size_t parameter_count, Stream* stream) {
+Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options, const Layout& model,
+                                                  Stream* stream) {
   GOSSAMER_TRY(validate(options));
-  if (options.name == "sgd") return std::make_unique<Sgd>(options, parameter_count, stream);
-  return std::make_unique<AdamW>(options, parameter_count, stream);
+  if (options.name == "sgd") return std::make_unique<Sgd>(options, model, stream);
+  return std::make_unique<AdamW>(options, model, stream);
 }
 
 double learning_rate_at(const ScheduleOptions& s, double peak, double epoch, double epochs,
                         double epochs_per_step) {
   double lr = peak;
-  const bool warms_up = s.warmup_epochs > 0 && epoch < s.warmup_epochs;
-  if (warms_up) lr *= std::min((epoch + epochs_per_step) / s.warmup_epochs, 1.0);
+  const double warmup = s.warmup_epochs + static_cast<double>(s.warmup_steps) * epochs_per_step;
+  const bool warms_up = warmup > 0 && epoch < warmup;
+  if (warms_up) lr *= std::min((epoch + epochs_per_step) / warmup, 1.0);
   if (s.kind == "step") {
     lr *= std::pow(s.factor,
                    std::upper_bound(s.milestones.begin(), s.milestones.end(), epoch) - s.milestones.begin());
-  } else if (s.kind == "cosine" && !warms_up) {
-    const double length = epochs - s.warmup_epochs;
-    const double done = length > 0 ? std::clamp((epoch - s.warmup_epochs) / length, 0.0, 1.0) : 1.0;
-    lr *= 0.5 * (1 + std::cos(std::numbers::pi * done));
+  } else if (s.kind != "constant" && !warms_up) {
+    const double length = epochs - warmup;
+    const double done = length > 0 ? std::clamp((epoch - warmup) / length, 0.0, 1.0) : 1.0;
+    lr *= s.kind == "linear" ? 1 - done : 0.5 * (1 + std::cos(std::numbers::pi * done));
   }
   return lr;
 }

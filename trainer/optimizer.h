@@ -10,6 +10,7 @@
 #include <string>
 #include <vector>
 
+#include "base/layout.h"
 #include "base/memory.h"
 #include "base/result.h"
 #include "base/state_archive.h"
@@ -44,12 +45,14 @@ class Optimizer {
   virtual Result<> load(const StateReader& reader, bool with_moments = true) = 0;
 };
 
-// The defaults of torch.optim.AdamW.
-inline constexpr double kAdamBeta1 = 0.9, kAdamBeta2 = 0.999, kAdamEpsilon = 1e-8;
-
 // Creates an optimizer whose state is on the device of `stream` (CPU if null). The stream must outlive it.
-Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options,
-                                                  std::size_t parameter_count, Stream* stream = nullptr);
+Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options, const Layout& model,
+                                                  Stream* stream = nullptr);
+// The same for a model that is one vector.
+inline Result<std::unique_ptr<Optimizer>> make_optimizer(const OptimizerOptions& options, std::size_t size,
+                                                         Stream* stream = nullptr) {
+  return make_optimizer(options, Layout::flat(size), stream);
+}
 
 // Returns the learning rate at the fractional `epoch` (step / steps_per_epoch) of a run with `epochs` epochs.
 // A warm-up counts the current step, which lasts `epochs_per_step`, so that the first rate is not 0.

@@ -123,9 +123,9 @@ class TorchTask final : public Task {
     const std::span<std::byte> buffers = buffers_on_host();
     std::size_t offset = 0;
     for (TorchModel::UntrainedValues& tensor : peers_->model().untrained) {
-      std::span<std::byte> bytes = tensor.bytes;
+      std::span<std::byte> bytes = tensor.frozen;
       if (tensor.kind != UntrainedTensor::Kind::frozen) {
-        bytes = buffers.subspan(offset, bytes.size());
+        bytes = buffers.subspan(offset, tensor.bytes.size());
         offset += bytes.size();
       }
       tensors.push_back({tensor.name, tensor.dtype, tensor.shape, tensor.kind, bytes});

@@ -59,7 +59,8 @@ class TorchModel {
     std::string dtype;  // as in safetensors
     std::vector<std::size_t> shape;
     UntrainedTensor::Kind kind = UntrainedTensor::Kind::buffer;
-    std::vector<std::byte> bytes;
+    std::vector<std::byte> bytes;      // the initial value of a buffer
+    std::span<std::byte> frozen = {};  // the value of a frozen parameter, which stays in its owner's memory
   };
 
   virtual ~TorchModel() = default;

@@ -158,7 +158,7 @@ Result<> TrainingPeer::build_trainer() {
   AlignedBuffer<float> initial(task.layout().size());
   task.initialize(run_.seeds.model, initial.span());
   from_host<float>(&stream_, initial.span(), initial_model_.span());
-  GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout().size(), &stream_));
+  GOSSAMER_TRY_ASSIGN(optimizer_, make_optimizer(training.optimizer, task.layout(), &stream_));
   if (setup_.wrap_optimizer) optimizer_ = setup_.wrap_optimizer(std::move(optimizer_));
   trainer_ =
       std::make_unique<Trainer>(task, *optimizer_, training.optimizer, training.schedule, length_.epochs,
@@ -313,6 +313,8 @@ Result<> TrainingPeer::train() {
   final_evaluation_.reset();
   step_.emplace(update_host_.emplace(*worker_), statistics_, task().layout(), *trainer_, *optimizer_,
                 stream_);
+  if (update_host_->planned_options().keeps_first_rule)
+    statistics_.set_arrival(UpdateStatistics::SampleArrival::at_once);
   if (length_.steps > 0) worker_->progress().set_total(length_.steps);
   GOSSAMER_TRY(between_steps());
   GOSSAMER_TRY(log_initial_evaluation());

@@ -152,7 +152,7 @@ class TrainingPeer final : private TrainingState {
   RunLength length_;
   Buffer<float> initial_model_;
   std::unique_ptr<Optimizer> optimizer_;
-  UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
+  UpdateStatistics statistics_{kLocalStepArrival};
   std::optional<WorkerUpdateHost> update_host_;
   std::optional<LocalStep> step_;  // set while training
   std::unique_ptr<Trainer> trainer_;

@@ -63,6 +63,9 @@ class UpdateStatistics {
 
   explicit UpdateStatistics(SampleArrival arrival) : arrival_(arrival) {}
 
+  // REQUIRES: no update is held.
+  void set_arrival(SampleArrival arrival) { arrival_ = arrival; }
+
   LrScaleEstimator& lr_scale() { return lr_scale_; }
   BatchStatistics& batch() { return batch_; }
   SampleMeans& sample_means() { return sample_means_; }

@@ -76,6 +76,14 @@ Condition on_gpu(const RunConfig& run) {
       {"trainer.device"}, "on a GPU", [&run] { return run.external_loop || run.trainer.device == "cuda"; }};
 }
 
+// A simulated task keeps its peers on its model's device, without a transport for them.
+Condition trains_on_gpu(const RunConfig& run) {
+  return {{"trainer.device"}, "on a GPU", [&run] {
+            return run.external_loop || run.trainer.device == "cuda" ||
+                   (run.simulated && run.trainer.task.kind == "pytorch");
+          }};
+}
+
 bool has_test_file(const DataOptions& data) { return !data.test_file.empty() || !data.test_images.empty(); }
 
 // Adds the value `auto`, which leaves the choice to the run's plan, as an absent key does.
@@ -85,6 +93,17 @@ OptionValue planned_or(const OptionValue& given, const bool& is_open) {
             if (!value.is_scalar() || value.text() != "auto") given.set(value, paths);
           },
           [given, &is_open] { return is_open ? std::string("auto") : given.text(); }};
+}
+
+OptionValue betas_value(OptimizerOptions& optimizer) {
+  return {"two numbers in [0, 1)",
+          [&optimizer](const YamlValue& value, const Paths&) {
+            if (!value.is_list() || value.items().size() != 2)
+              return value.fail("expected two numbers, as in [0.9, 0.95]");
+            optimizer.beta1 = value.items()[0].number(kDecay);
+            optimizer.beta2 = value.items()[1].number(kDecay);
+          },
+          [&optimizer] { return fmt::format("[{}, {}]", optimizer.beta1, optimizer.beta2); }};
 }
 
 // Reads a list of [round, count], as the table of a plan prints it.
@@ -502,7 +521,7 @@ void add_exchange(RunConfig& run, Options& options) {
               "step size towards the neighbours' average; NoLoCo sets it to `outer.lr`");
   options.add(kProcess, "outer.offload", flag(run.outer.offload),
               "keep the outer optimizer's state in pinned host memory",
-              {on_gpu(run),
+              {trains_on_gpu(run),
                {{"algorithm", "outer.lr", "outer.momentum", "outer.pull"}, "with an outer optimizer", [&run] {
                   const Algorithm* algorithm = find_algorithm(run.algorithm);
                   return run.outer.active() || (algorithm && algorithm->own_outer_optimizer);
@@ -627,6 +646,18 @@ void add_trainer(RunConfig& run, Options& options) {
               "peak learning rate of the schedule", built_in);
   options.add(kJob, "trainer.optimizer.weight_decay", number(optimizer.weight_decay, kNonNegative),
               "sgd: added to the gradient; adamw: decoupled", built_in);
+  options.add(
+      kJob, "trainer.optimizer.decay_vectors", flag(optimizer.decay_vectors),
+      "`false` exempts tensors with fewer than two dimensions, such as biases and the weights of "
+      "normalization layers",
+      {built_in_trainer(run), {{"trainer.optimizer.weight_decay"}, "with `weight_decay`", [&optimizer] {
+                                 return optimizer.weight_decay > 0;
+                               }}});
+  const std::vector<Condition> adamw{when("trainer.optimizer.name", "adamw")};
+  options.add(kJob, "trainer.optimizer.betas", betas_value(optimizer),
+              "decay rates of the averages of the gradient and of its square", adamw);
+  options.add(kJob, "trainer.optimizer.epsilon", number(optimizer.epsilon, kPositive),
+              "added to the denominator, as `eps` is in PyTorch", adamw);
   options.add(kJob, "trainer.optimizer.clip", number(optimizer.clip, kNonNegative),
               "maximum norm of the averaged gradient, which gossip estimates; 0 disables clipping. Gradients "
               "that are sent with error feedback or a delay are each clipped to this divided by sqrt(peers)",
@@ -636,14 +667,18 @@ void add_trainer(RunConfig& run, Options& options) {
   options.add(kJob, "trainer.optimizer.nesterov", flag(optimizer.nesterov),
               "use Nesterov momentum; requires `momentum`", sgd);
 
-  options.add(kJob, "trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "cosine"}),
-              "learning-rate schedule", built_in);
+  options.add(kJob, "trainer.schedule.kind", choice(schedule.kind, {"constant", "step", "linear", "cosine"}),
+              "learning-rate schedule; `linear` and `cosine` fall to zero at the end of the run", built_in);
   options.add(kJob, "trainer.schedule.milestones", list(schedule.milestones, "ascending epochs"),
               "epochs at which the learning rate is multiplied by `factor`", step, "required");
   options.add(kJob, "trainer.schedule.factor", number(schedule.factor, kPositiveFraction),
               "learning-rate multiplier at each milestone", step);
   options.add(kJob, "trainer.schedule.warmup_epochs", number(schedule.warmup_epochs, kNonNegative),
-              "epochs during which the learning rate rises linearly; a cosine begins afterwards", built_in);
+              "epochs during which the learning rate rises linearly; a line or cosine begins afterwards",
+              built_in);
+  options.add(kJob, "trainer.schedule.warmup_steps",
+              count(schedule.warmup_steps, {.min = 0, .max = kStepsMax}),
+              "the same in steps; set only one of the two", built_in);
 
   options.add(
       kJob, "trainer.straggler.peer",

@@ -120,15 +120,22 @@ Result<> validate(const OptimizerOptions& o) {
   }
   if (o.momentum != 0 || o.nesterov)
     return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; remove them for adamw");
+  for (const double beta : {o.beta1, o.beta2})
+    if (!(beta >= 0 && beta < 1)) return out_of_range("one of the betas", beta, "in [0, 1)");
+  // The optimizer works in fp32. With an epsilon of 0, a weight without a gradient would become NaN.
+  if (!std::isnormal(static_cast<float>(o.epsilon)) || o.epsilon < 0)
+    return out_of_range("epsilon", o.epsilon, "between 1e-37 and 1e38");
   if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))
     return out_of_range("lr_scale", o.lr_scale, "finite and at least 0");
   return {};
 }
 
 Result<> validate(const ScheduleOptions& s) {
-  if (s.kind != "constant" && s.kind != "step" && s.kind != "cosine")
+  if (s.kind != "constant" && s.kind != "step" && s.kind != "linear" && s.kind != "cosine")
     return fail(Errc::invalid_argument,
-                fmt::format("unknown schedule '{}'; choose one of: constant, step, cosine", s.kind));
+                fmt::format("unknown schedule '{}'; choose one of: constant, step, linear, cosine", s.kind));
+  if (s.warmup_epochs > 0 && s.warmup_steps > 0)
+    return fail(Errc::invalid_argument, "warmup_steps conflicts with warmup_epochs; keep one of them");
   if (!(s.factor > 0 && s.factor <= 1)) return out_of_range("factor", s.factor, "in (0, 1]");
   if (s.kind == "step" && s.milestones.empty())
     return fail(Errc::invalid_argument,

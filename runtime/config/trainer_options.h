@@ -2,6 +2,7 @@
 #pragma once
 
 #include <cstddef>
+#include <cstdint>
 #include <string>
 #include <vector>
 
@@ -82,6 +83,11 @@ struct OptimizerOptions {
   bool nesterov = false;
   double clip = 0;          // maximum gradient norm, enforced by the caller; 0 disables clipping
   double weight_decay = 0;  // sgd: added to the gradient (L2); adamw: decoupled (Loshchilov and Hutter 2019)
+  bool decay_vectors = true;  // if false, the decay skips tensors with fewer than two dimensions
+  // adamw: the defaults of torch.optim.AdamW.
+  double beta1 = 0.9;
+  double beta2 = 0.999;
+  double epsilon = 1e-8;
   // adamw: multiplies the learning rate and epsilon to compensate for small local batches. 0 means automatic.
   // The caller applies it with Optimizer::set_lr_scale().
   double lr_scale = 0;
@@ -90,12 +96,14 @@ struct OptimizerOptions {
 // Validates the options. make_optimizer() does this automatically.
 Result<> validate(const OptimizerOptions& options);
 
-// Learning rate as a function of the step: constant, step decay, or a cosine that ends at zero.
+// Learning rate as a function of the step: constant, step decay, or a line or cosine that ends at zero.
 struct ScheduleOptions {
-  std::string kind = "constant";   // constant | step | cosine
+  std::string kind = "constant";   // constant | step | linear | cosine
   std::vector<double> milestones;  // step: epochs at which the learning rate is multiplied by `factor`
   double factor = 0.1;
-  double warmup_epochs = 0;  // the learning rate rises linearly during them; a cosine begins afterwards
+  // The learning rate rises linearly during one of these. A line or cosine begins afterwards.
+  double warmup_epochs = 0;
+  std::uint64_t warmup_steps = 0;
 };
 
 Result<> validate(const ScheduleOptions& schedule);

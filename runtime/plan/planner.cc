@@ -135,6 +135,7 @@ Result<> Planner::probe(const std::vector<PeerId>& partners, std::vector<ProbedL
     GOSSAMER_TRY(collectives_.barrier());
     GOSSAMER_TRY_ASSIGN(auto link, probe_partner(env_, data_, peers_, collectives_, partner));
     if (!link) continue;
+    if (env_.correct_probe) env_.correct_probe(*link);
     if (spans_hosts_ && link->throughput > kFastestProbedThroughput)
       link->throughput = std::max(link->throughput, peers_.roster().bandwidth);
     own.measured.network.links.push_back(*link);

@@ -13,6 +13,7 @@
 #include "runtime/config/composition.h"
 #include "runtime/group/data_plane/data_plane.h"
 #include "simulator/event_loop.h"
+#include "topologies/topology_spec.h"
 
 namespace gossamer::sim {
 namespace {
@@ -68,7 +69,7 @@ WarmUpSetup plan_tree_all_reduce(const AveragedGradient& gradient) {
   return warm_up;
 }
 
-WarmUpSetup plan_warm_up(const RunConfig& run, std::size_t peers, std::size_t size,
+WarmUpSetup plan_warm_up(const RunConfig& run, const RunConfig& opening, std::size_t peers, std::size_t size,
                          const BufferLimits& limits) {
   if (run.synchronization.exact_steps == 0) return {};
   const AveragedGradient gradient{.peers = peers,
@@ -80,8 +81,32 @@ WarmUpSetup plan_warm_up(const RunConfig& run, std::size_t peers, std::size_t si
                             : plan_tree_all_reduce(gradient);
   warm_up.steps = run.synchronization.exact_steps;
   constexpr std::size_t kSmallGradient = std::size_t{1} << 20;  // as in ExactSteps
-  warm_up.speculates = run.overlap != Overlap::none && size <= kSmallGradient;
+  warm_up.speculates = opening.overlap != Overlap::none && size <= kSmallGradient;
   return warm_up;
+}
+
+// Returns the limits that DataPlane::open() gives the channels and the engine.
+Result<BufferLimits> limits_of(const RunConfig& run, const Topology& topology, const BufferPlan& buffers,
+                               const Layout& model, std::size_t payload_capacity) {
+  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(run));
+  BufferLimits limits = buffers.limits(
+      std::max({Engine::kPayloadSizeMin, payload_capacity, buffers.largest_fragment_payload(model, *codec)}),
+      min_window_bytes(run, topology, model, /*enlarged=*/1));
+  if (run.open.fragments || run.open.overlap || run.open.hops || waits_for_tuned_hops(run))
+    limits.active_chunks = std::min<std::size_t>(limits.active_chunks, limits.window);
+  return limits;
+}
+
+// The channels are those of `opening`, widened for the `planned` hops.
+Result<BufferLimits> limits_of_opening(const RunConfig& opening, const Layout& model,
+                                       const BufferLimits& planned) {
+  if (!opening.open.fragments && !opening.open.overlap && !opening.open.hops) return planned;
+  GOSSAMER_TRY_ASSIGN(const auto topology, make_topology(opening.topology));
+  const BufferPlan buffers(opening, *topology, model);
+  GOSSAMER_TRY_ASSIGN(const std::size_t capacity, buffers.largest_payload());
+  GOSSAMER_TRY_ASSIGN(BufferLimits limits, limits_of(opening, *topology, buffers, model, capacity));
+  limits.mailboxes = std::max(limits.mailboxes, planned.mailboxes);
+  return limits;
 }
 
 }  // namespace
@@ -93,24 +118,21 @@ Result<> check_edge_memory(std::size_t peers, std::size_t degree) {
                            "use fewer peers or a sparser graph");
 }
 
-Result<StepClockSetup> plan_clock(const RunConfig& run, const Topology& topology, const BufferPlan& buffers,
-                                  const Layout& model, std::size_t payload_capacity, std::uint64_t seed) {
-  GOSSAMER_TRY_ASSIGN(const auto codec, compose_codec(run));
-  const BufferLimits limits = buffers.limits(
-      std::max({Engine::kPayloadSizeMin, payload_capacity, buffers.largest_fragment_payload(model, *codec)}),
-      min_window_bytes(run, topology, model, /*enlarged=*/1));
-  const bool has_tuned_hops = waits_for_tuned_hops(run);
-  StepClockSetup clock{.peers = topology.peer_count(),
-                       .seed = seed,
-                       .window = limits.window,
-                       .active_chunks = has_tuned_hops
-                                            ? std::min<std::size_t>(limits.active_chunks, limits.window)
-                                            : limits.active_chunks,
-                       .has_background_thread = run.overlap != Overlap::none ||
-                                                (has_tuned_hops && traffic(run, topology).hops > 1),
-                       .blocking_hops = run.mixing.blocking_hops,
-                       .warm_up = plan_warm_up(run, topology.peer_count(), model.size(), limits),
-                       .on_step = {}};
+Result<StepClockSetup> plan_clock(const RunConfig& run, const RunConfig& opening, const Topology& topology,
+                                  const BufferPlan& buffers, const Layout& model,
+                                  std::size_t payload_capacity, std::uint64_t seed) {
+  GOSSAMER_TRY_ASSIGN(const BufferLimits planned, limits_of(run, topology, buffers, model, payload_capacity));
+  GOSSAMER_TRY_ASSIGN(const BufferLimits limits, limits_of_opening(opening, model, planned));
+  StepClockSetup clock{
+      .peers = topology.peer_count(),
+      .seed = seed,
+      .window = limits.window,
+      .active_chunks = limits.active_chunks,
+      .has_background_thread =
+          opening.overlap != Overlap::none || (waits_for_tuned_hops(run) && traffic(run, topology).hops > 1),
+      .blocking_hops = run.mixing.blocking_hops,
+      .warm_up = plan_warm_up(run, opening, topology.peer_count(), model.size(), limits),
+      .on_step = {}};
   if (!follows_schedule(run) || topology.period() == 1) return clock;
   clock.edge_changes = topology.period() == 0 ? EdgeChanges::endless : EdgeChanges::periodic;
   const bool shares_mailboxes = limits.mailboxes < clock.peers - 1;

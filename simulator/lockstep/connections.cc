@@ -25,7 +25,7 @@ std::uint64_t key_of_connection(PeerId from, PeerId to) { return std::uint64_t{f
 bool has_bandwidth_limit(const NetworkOptions& network) {
   const auto limits_link = [](const LinkOptions& link) { return link.bandwidth.value_or(0) > 0; };
   const auto limits_uplink = [](const RackOptions& rack) { return rack.uplink > 0; };
-  return network.bandwidth > 0 || network.nic_bandwidth > 0 ||
+  return network.bandwidth > 0 || network.nic_bandwidth > 0 || !network.nics.empty() ||
          std::ranges::any_of(network.links, limits_link) ||
          std::ranges::any_of(network.racks, limits_uplink) ||
          std::ranges::any_of(network.pods, limits_uplink);

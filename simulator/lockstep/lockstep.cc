@@ -114,8 +114,10 @@ Result<> LockstepRun::prepare() {
   run_.network.bandwidth_delay = measure_network(run_, setup_.network, peers).bandwidth_delay;
   GOSSAMER_TRY(create_peers());
 
+  RunConfig opening = setup_.run;
+  opening.network.bandwidth_delay = run_.network.bandwidth_delay;
   GOSSAMER_TRY_ASSIGN(StepClockSetup clock,
-                      plan_clock(run_, *topology_, *buffers_, evaluator_->task().layout(),
+                      plan_clock(run_, opening, *topology_, *buffers_, evaluator_->task().layout(),
                                  rounds_->payload_capacity(), setup_.seed));
   clock.on_step = [this](PeerId peer, std::uint64_t steps) { report_->time_step(peer, steps); };
   clock_ = StepClock::create(setup_.network, run_.trainer, std::move(clock));
@@ -192,7 +194,7 @@ Result<> LockstepRun::create_peers() {
 Result<> LockstepRun::create_peer(PeerId rank, std::span<const float> model) {
   Stream& stream = threads_->stream(rank);
   GOSSAMER_TRY_ASSIGN(auto task, tasks_->make(rank));
-  GOSSAMER_TRY_ASSIGN(auto optimizer, make_optimizer(run_.trainer.optimizer, model.size(), &stream));
+  GOSSAMER_TRY_ASSIGN(auto optimizer, make_optimizer(run_.trainer.optimizer, task->layout(), &stream));
   cohort_->peers[rank] =
       std::make_unique<LockstepPeer>(*cohort_, rank, std::move(task), std::move(optimizer), model, stream);
   return peer_at(rank).start();

@@ -14,13 +14,6 @@
 namespace gossamer::sim {
 namespace {
 
-bool has_faults(const FaultPlan& faults) {
-  return faults.loss > 0 || faults.duplicate > 0 || faults.reorder > 0 || faults.reject > 0 ||
-         faults.reset > 0 || faults.broken_puts > 0 || !faults.partitions.empty() || !faults.pauses.empty() ||
-         !faults.crashes.empty() || !faults.late_starts.empty() || !faults.broken_links.empty() ||
-         !faults.closed_ports.empty();
-}
-
 bool has_test_hooks(const SimulationSetup& setup) {
   return setup.verify_replicas || !setup.disks.empty() || !setup.export_faults.empty() || setup.wrap ||
          setup.observer != nullptr;
@@ -52,8 +45,7 @@ std::string_view obstacle_in_training(const RunConfig& run) {
 
 // What a StepClock does not model.
 std::string_view obstacle_in_network(const NetworkOptions& network) {
-  const auto is_lossy = [](const LinkOptions& link) { return link.loss.value_or(0) > 0; };
-  if (std::ranges::any_of(network.links, is_lossy)) return "lossy links";
+  if (network.has_lossy_link()) return "lossy links";
   if (!network.in_order) return "links that reorder messages";
   if (network.puts_in_flight_max < NetworkOptions().puts_in_flight_max) return "few puts in flight";
   if (network.clock_drift > 0) return "drifting clocks";
@@ -81,7 +73,7 @@ std::string_view obstacle_in_timing(const RunConfig& run, const NetworkOptions& 
 }  // namespace
 
 std::string obstacle_to_lockstep(const SimulationSetup& setup) {
-  if (has_faults(setup.faults)) return "the run has faults";
+  if (!setup.faults.empty()) return "the run has faults";
   if (has_test_hooks(setup)) return "a test observes the engine";
   if (find_algorithm(setup.run.algorithm) == nullptr || is_custom(setup.run))
     return "the algorithm is not built in";
@@ -92,7 +84,7 @@ std::string obstacle_to_lockstep(const SimulationSetup& setup) {
     return fmt::format("the network has {}", obstacle);
   if (!setup.run.open.fragments) return {};
   const Result<RunConfig> planned = planned_run(setup);  // the simulation reports its error
-  if (planned && planned->open.fragments) return "the run exchanges fragments";
+  if (planned && planned->open.fragments) return "the link is so slow that the plan may add fragments";
   return {};
 }
 

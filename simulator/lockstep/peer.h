@@ -139,7 +139,7 @@ class LockstepPeer final : private UpdateHost, private MonitoredPeer {
   Buffer<float> model_;
   Trainer trainer_;
   SessionPosition position_;
-  UpdateStatistics statistics_{UpdateStatistics::SampleArrival::at_once};
+  UpdateStatistics statistics_{kLocalStepArrival};
   LocalStep step_;
   UpdateCopy update_;
   UpdateGuard weights_;

@@ -6,7 +6,7 @@
 #include <utility>
 #include <vector>
 
-#include "kernels/buffer.h"
+#include "simulator/preparation.h"
 
 namespace gossamer::sim {
 namespace {
@@ -16,7 +16,7 @@ constexpr std::size_t kWeightsPerGroup = std::size_t{1} << 16;
 
 Result<> work_on_ranks(std::size_t begin, std::size_t end, const PeerThreads::Work& work) {
   for (auto peer = static_cast<PeerId>(begin); peer < end; ++peer) {
-    const Result<> status = catch_out_of_memory([&] { return work(peer); });
+    const Result<> status = unless_out_of_memory([&] { return work(peer); });
     if (!status) return fail(fmt::format("peer {}", peer), status.error());
   }
   return {};
@@ -41,7 +41,7 @@ Result<> PeerThreads::for_each_part(std::size_t parts, const std::function<Resul
   std::vector<Result<>> statuses(parts);
   parallel_for(threads_, parts, 1, [&](std::size_t first, std::size_t end) {
     for (std::size_t part = first; part < end && statuses[first]; ++part)
-      statuses[first] = catch_out_of_memory([&] { return work(part); });
+      statuses[first] = unless_out_of_memory([&] { return work(part); });
   });
   for (const Result<>& status : statuses) GOSSAMER_TRY(status);
   return {};

@@ -47,7 +47,7 @@ Result<std::unique_ptr<RuleClock>> RuleClock::create(const RunConfig& run, const
   const std::size_t chunk_bytes = buffers.chunks(0).front().layout.size() * sizeof(float);
   if (buffers.chunks(0).size() > 1) result->piece_bytes_ = chunk_bytes;
   GOSSAMER_TRY_ASSIGN(StepClockSetup setup,
-                      plan_clock(plain, *topology, buffers, model, chunk_bytes, run.seeds.network));
+                      plan_clock(plain, plain, *topology, buffers, model, chunk_bytes, run.seeds.network));
   setup.on_step = std::bind_front(&RuleClock::time_step, result.get());
   result->clock_ = StepClock::create(result->network_, plain.trainer, std::move(setup));
   return result;

@@ -103,14 +103,18 @@ const std::map<std::string, std::vector<std::string>> kValues = {
     {"trainer.optimizer.name", {"adamw", "sgd"}},
     {"trainer.optimizer.learning_rate", {"0.01"}},
     {"trainer.optimizer.weight_decay", {"0.1"}},
+    {"trainer.optimizer.decay_vectors", {"false"}},
+    {"trainer.optimizer.betas", {"[0.5, 0.9]"}},
+    {"trainer.optimizer.epsilon", {"0.01"}},
     {"trainer.optimizer.clip", {"0.01"}},
     {"trainer.optimizer.momentum", {"0.3"}},
     {"trainer.optimizer.nesterov", {"true"}},
     {"lr_scale", {"2"}},
-    {"trainer.schedule.kind", {"cosine", "constant"}},
+    {"trainer.schedule.kind", {"cosine", "linear", "constant"}},
     {"trainer.schedule.milestones", {"[0.1]"}},
     {"trainer.schedule.factor", {"0.5"}},
     {"trainer.schedule.warmup_epochs", {"0.5"}},
+    {"trainer.schedule.warmup_steps", {"3"}},
     {"trainer.straggler.peer", {"2"}},
     {"trainer.straggler.factor", {"3"}},
 };
@@ -264,6 +268,7 @@ class EveryKey : public testing::Test {
     add({"priority_scheduling"}, {{"overlap", "layerwise"}, {"bucket_mib", "1e-6"}});
     add({"trainer.optimizer.", "mixing.optimizer", "lr_scale"}, {{"trainer.optimizer.name", "adamw"}});
     add({"trainer.optimizer.", "mixing.optimizer"}, {{"trainer.optimizer.momentum", "0.5"}});
+    add({"trainer.optimizer.decay_vectors"}, {{"trainer.optimizer.weight_decay", "0.1"}});
     add({"trainer.schedule."}, {{"trainer.schedule", "{kind: step, milestones: [1]}"}});
     add({"trainer.partition."}, {{"trainer.partition", "{scheme: dirichlet, alpha: 0.1}"}});
     add({"trainer.partition."}, {{"trainer.partition.scheme", "by-label"}});

@@ -211,11 +211,11 @@ void expect_equal_bytes(const RunConfig& run, const sim::SimulationOutcome& lock
   }
 }
 
-// The engine gets the predicted plan too, so that it does not matter what its probes measure.
+// Both get the predicted plan, so that it does not matter what its probes measure.
 void expect_equal_results(sim::SimulationSetup setup) {
   ASSERT_EQ(sim::obstacle_to_lockstep(setup), "");
-  const sim::SimulationOutcome lockstep = sim::simulate_in_lockstep(setup).value();
   setup.run = sim::planned_run(setup).value();
+  const sim::SimulationOutcome lockstep = sim::simulate_in_lockstep(setup).value();
   const sim::SimulationOutcome engine = sim::simulate(setup).value();
   const double tolerance = time_tolerance(setup);
   ASSERT_EQ(lockstep.error.has_value(), engine.error.has_value());
@@ -304,6 +304,27 @@ TEST_F(SmallNetwork, TunedPresetsHaveTheResultsOfTheEngine) {
 TEST_F(SmallNetwork, DefaultOnManyPeersHasTheResultsOfTheEngine) {
   expect_equal_results(
       setup(joined({kAdamW, kClipping, {{"exact_steps", "4"}, {"trainer.steps", "20"}}}), 35));
+}
+
+// The warm-up precedes the plan's choice, and the channels stay as they were before it.
+TEST(Lockstep, RunThatMakesItsOwnPlanHasTheResultsOfTheEngine) {
+  const char* const racks =
+      "{nic_bandwidth: 100 Mbit/s, racks: [{peers: 0-3, uplink: 2 Mbit/s, latency: 10 ms}, "
+      "{peers: 4-7, uplink: 2 Mbit/s, latency: 10 ms}]}";
+  for (const char* network : {"{}", "{latency: 30 ms}", "{nic_bandwidth: 2 Mbit/s, latency: 10 ms}", racks}) {
+    for (const char* algorithm : {"one-bit-gossip", "d-psgd", "choco-sgd"}) {
+      SCOPED_TRACE(fmt::format("{} on {}", algorithm, network));
+      const Sets sets = {{"algorithm", algorithm},
+                         {"preset", "tuned"},
+                         {"trainer.dimension", "4000"},
+                         {"trainer.steps", "45"}};
+      const sim::SimulationSetup setup = setup_of(sets, 8, network);
+      const sim::SimulationOutcome lockstep = sim::simulate_in_lockstep(setup).value();
+      const sim::SimulationOutcome engine = sim::simulate(setup).value();
+      EXPECT_TRUE(lockstep.models == engine.models);
+      EXPECT_NEAR(lockstep.seconds / engine.seconds, 1, kTimeTolerance);
+    }
+  }
 }
 
 TEST(Lockstep, WarmUpSumsLargeGradientsLikeTheEngine) {
@@ -399,7 +420,7 @@ TEST(Lockstep, LeavesOtherRunsToTheEngine) {
   EXPECT_NE(sim::obstacle_to_lockstep(setup_of({{"algorithm", "d-psgd"}}, 8, "{per_message: 1 ms}")), "");
   EXPECT_EQ(
       sim::obstacle_to_lockstep(setup_of({{"trainer.dimension", "1000000"}}, 8, "{nic_bandwidth: 5 Mbit/s}")),
-      "the run exchanges fragments");
+      "the link is so slow that the plan may add fragments");
   const auto on_slow_links = [](const char* family) {
     const Sets sets = {{"algorithm", "d-psgd"}, {"topology.family", family}};
     return sim::obstacle_to_lockstep(setup_of(sets, 8, "{latency: 30 ms}"));

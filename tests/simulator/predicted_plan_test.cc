@@ -14,7 +14,8 @@ sim::SimulationSetup setup_for(std::size_t peers, const std::string& settings, c
       "trainer: {task: quadratic, dimension: 8192, steps: 30, optimizer: {momentum: 0.9}}\n";
   return {.run = parse_run_config(trainer + settings, "test", {.peers = peers, .simulated = true}).value(),
           .network = sim::parse_network(network, "test").value(),
-          .curve_points = 0};
+          .curve_points = 0,
+          .keeps_probes = true};
 }
 
 // Other hops, another exact start or another order of the peers would each lead to other models.
@@ -66,6 +67,21 @@ TEST(PredictedPlan, ShortensTheExactStartAndAvoidsASlowLink) {
     const RunConfig planned = sim::planned_run(setup).value();
     EXPECT_EQ(planned.synchronization.exact_steps, 0u);
     expect_same_run(setup, planned);
+  }
+}
+
+// The probes of peers that share an uplink would find up to a third less than their share.
+TEST(PredictedPlan, IsThatOfTheEngineInRacks) {
+  for (const char* compute : {"200 ms", "360 ms"}) {
+    SCOPED_TRACE(compute);
+    sim::SimulationSetup setup =
+        setup_for(8, "synchronization: {fragments: 1}",
+                  fmt::format("{{compute: {}, nic_bandwidth: 10 Gbit/s, racks: [{{peers: 0-3, uplink: 100 "
+                              "Mbit/s}}, {{peers: 4-7, uplink: 100 Mbit/s}}]}}",
+                              compute));
+    setup.run.trainer.task.dimension = 1 << 18;
+    setup.keeps_probes = false;
+    expect_same_run(setup, sim::planned_run(setup).value());
   }
 }
 

@@ -193,8 +193,8 @@ TEST(Schedule, BadOptionsAreRejected) {
     change(schedule);
     return validate(schedule);
   };
-  expect_failure(with([](auto& s) { s.kind = "linear"; }), Errc::invalid_argument,
-                 {"'linear'", "constant, step, cosine"});
+  expect_failure(with([](auto& s) { s.kind = "cyclic"; }), Errc::invalid_argument,
+                 {"'cyclic'", "constant, step, linear, cosine"});
   expect_failure(with([](auto& s) { s.kind = "step"; }), Errc::invalid_argument, {"requires milestones"});
   expect_failure(with([](auto& s) {
                    s.milestones = {3, 3};

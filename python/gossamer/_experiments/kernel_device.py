@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import warnings
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -12,11 +13,11 @@ from .._core import check_device
 from .._runtime.errors import Error
 
 
-def kernel_device(of_model: torch.device) -> torch.device:
-    """Returns the device of the model, or the host if the runtime has no kernels for that."""
+def kernel_device(of_model: torch.device, check: Callable[[int], None] = check_device) -> torch.device:
+    """Returns the device of the model, or the host if ``check`` finds no kernels for that."""
     if of_model.type == "cuda":
         try:
-            check_device(of_model.index)
+            check(of_model.index)
             return of_model
         except Error as error:
             warnings.warn(f"the runtime will copy the models to host memory: {error}", stacklevel=1)

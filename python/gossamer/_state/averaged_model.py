@@ -18,8 +18,7 @@ def is_copied(value: Tensor, is_singular_vector: bool = False) -> bool:
 
     Args:
         value: The first peer's value of a buffer or frozen parameter.
-        is_singular_vector: Whether it is one of the ``singular_vectors()``. Those of a task cannot change,
-            because ``torch.vmap`` does not run their power iteration.
+        is_singular_vector: Whether it is one of the ``singular_vectors()``.
     """
     if is_singular_vector or not is_dense(value):
         return True
@@ -74,9 +73,9 @@ class FiniteMean:
         return mean if isinstance(self._count, int) else mean.where(self._count > 0, fallback)
 
 
-def average_stacked(stacked: Tensor) -> Tensor:
+def average_stacked(stacked: Tensor, is_singular_vector: bool = False) -> Tensor:
     """Returns the averaged model's value of a tensor, from those of all peers along the first axis."""
-    if is_copied(stacked[0]):
+    if is_copied(stacked[0], is_singular_vector):
         return stacked[0]
     mean = FiniteMean(stacked[0])
     mean.add(stacked)

@@ -17,6 +17,7 @@
 namespace gossamer {
 
 class Watchdog;
+struct ProbedLink;
 
 // One turn of the thread that answers other peers while the caller computes; see ProtocolDriver. Returns
 // whether a control event should start the next turn at once, and not only after kBackgroundInterval.
@@ -48,6 +49,8 @@ struct SessionEnv {
   // A simulation has no hosts, so it says whether any link is worth measuring; see Planner::propose().
   bool may_have_slow_links = false;
   bool simulates_hosts = false;  // and whether its network is more than one host; implied by the former
+  // Optional. Lets a simulation replace the result of a probe with the rates that it knows.
+  std::function<void(ProbedLink&)> correct_probe = {};
   // Optional hooks that decorate each chunk's mixer and observe each membership view that this peer enters.
   std::function<std::unique_ptr<Mixer>(std::unique_ptr<Mixer>, const Bucket&, std::size_t chunk)> wrap_mixer;
   std::function<void(const View&)> on_view;

@@ -163,25 +163,32 @@ std::optional<MomentumSplit> VectorUpdate::momentum_split(double momentum) {
   return rule_.momentum_split(static_cast<float>(momentum), normalizes_momentum());
 }
 
-Result<> VectorUpdate::begin(ParameterGroup optimizer) {
-  group_ = std::move(optimizer);
-  group_->tensors = all_tensors_;
-  group_->accepts_split = accepts_split_;
-  group_->normalizes_momentum = normalizes_momentum();
-  return rule_.begin_update({&*group_, 1});
+Result<> VectorUpdate::begin(ParameterGroup optimizer, bool decays_vectors) {
+  optimizer.accepts_split = accepts_split_;
+  optimizer.normalizes_momentum = normalizes_momentum();
+  optimizer.tensors.clear();
+  groups_.assign(decays_vectors ? 1 : 2, optimizer);
+  if (!decays_vectors) groups_.back().decay = 0;
+  for (const std::uint32_t index : all_tensors_) {
+    const bool is_vector = rule_.parameters().tensors()[index].shape.size() < 2;
+    (is_vector ? groups_.back() : groups_.front()).tensors.push_back(index);
+  }
+  return rule_.begin_update(groups_);
 }
 
 Result<> VectorUpdate::end() {
-  if (group_) {
+  if (!groups_.empty()) {
     std::span<const ScaledUpdate> scaled;
     if (scaled_) {
       scaled = {&*scaled_, 1};
-      group_->adaptive = true;
-      group_->normalizes_momentum = normalizes_momentum();
+      for (ParameterGroup& group : groups_) {
+        group.adaptive = true;
+        group.normalizes_momentum = normalizes_momentum();
+      }
     }
-    GOSSAMER_TRY(rule_.end_update({&*group_, 1}, scaled));
+    GOSSAMER_TRY(rule_.end_update(groups_, scaled));
   }
-  group_.reset();
+  groups_.clear();
   accepts_split_ = false;
   scaled_.reset();
   statistics_.end_updates();

@@ -53,8 +53,8 @@ class VectorUpdate {
   // Optional, between scale() and begin(). If it returns a split, the optimizer must use it in this step.
   std::optional<MomentumSplit> momentum_split(double momentum);
   // Call just before the optimizer, and describe it by its `momentum`, `nesterov`, `decay`, `lr` and
-  // `frozen`.
-  Result<> begin(ParameterGroup optimizer);
+  // `frozen`. Unless it `decays_vectors`, its decay skips tensors with fewer than two dimensions.
+  Result<> begin(ParameterGroup optimizer, bool decays_vectors = true);
   // Takes Adam's second moments after its update and observe(), and may change them; see
   // UpdateRule::take_moment_work(). REQUIRES: no tensor spans several segments.
   Result<> share_moments(Stream& stream, VectorView squares);
@@ -81,7 +81,7 @@ class VectorUpdate {
 
   // The current step.
   std::optional<ScaledUpdate> scaled_;
-  std::optional<ParameterGroup> group_;
+  std::vector<ParameterGroup> groups_;
   bool accepts_split_ = false;
 };
 

@@ -1,6 +1,7 @@
 """The simulated peers of a task stay on its model's GPU, in lockstep and on the engine."""
 
 import sys
+import warnings
 from collections import Counter
 
 import pytest
@@ -79,6 +80,29 @@ def test_gpu_gives_the_results_of_the_cpu(name, way, fork_server, tmp_path):
         assert curves[column].tolist() == pytest.approx(
             expected_curves[column].tolist(), rel=1e-4, abs=1e-6, nan_ok=True
         ), column
+
+
+def test_algorithm_without_kernels_runs_on_the_host(fork_server, tmp_path):
+    def run(device):
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            models, _ = train(device, tmp_path / device, algorithm="power-gossip", mixing={"rank": 5}, **RING)
+        return models, [str(each.message) for each in caught]
+
+    (expected, _), (actual, messages) = (fork_server.call(run, device) for device in ("cpu", "cuda"))
+    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    assert any("host memory: power-gossip on a GPU" in message for message in messages)
+
+
+@pytest.mark.skipif(not FAKE_GPUS, reason="needs the fake GPUs")
+def test_engine_takes_its_memory_from_the_cache_of_pytorch(fork_server, tmp_path):
+    def run():
+        train("cuda", tmp_path / "first", **SETTINGS["ad-psgd"])
+        before = sys.modules["fake_gpus"].counters()["allocations"]
+        train("cuda", tmp_path / "second", **SETTINGS["ad-psgd"])
+        return sys.modules["fake_gpus"].counters()["allocations"] - before
+
+    assert fork_server.call(run) == 0
 
 
 def test_the_speed_of_the_gpu_does_not_change_an_asynchronous_run(fork_server, tmp_path):

@@ -63,6 +63,30 @@ def test_task_makes_the_plan_of_a_function(network, settings):
     assert task.bytes_sent.item() == pytest.approx(function.bytes_sent.item(), rel=0.05)
 
 
+@pytest.mark.parametrize("exact_steps", [0, 3])
+def test_task_scales_adam_like_a_function(exact_steps):
+    torch.manual_seed(0)
+    shards = [(torch.randn(4, 64) + 0.5, torch.randn(4, 128)) for _ in range(4)]
+    settings = {"exact_steps": exact_steps, "compression": "none"}  # a codec would enlarge rounding errors
+
+    def train_with_adam():
+        model = linear()
+        optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, weight_decay=0)
+        with gossamer.join(model, optimizer) as gossip:
+            inputs, targets = shards[gossip.rank]
+            for _ in gossip.steps(8):
+                optimizer.zero_grad()
+                mse_loss(model(inputs), targets).backward()
+                optimizer.step()
+
+    gossamer.simulate(train_with_adam, 4, out="function", **settings)
+    trainer = {"steps": 8, "batch_size": 4, "optimizer": {"name": "adamw", "learning_rate": 1e-3}}
+    task = gossamer.Task(linear(), mse_loss, shards, shards[0])
+    gossamer.simulate(task, 4, out="task", trainer=trainer, **settings)
+    expected, actual = (load_file(f"{out}/model.safetensors")["weight"] for out in ("function", "task"))
+    assert (actual - expected).norm() < 1e-3 * (expected - linear().weight).norm()
+
+
 class WithBuffers(nn.Module):
     """Each buffer follows the peer's inputs."""
 

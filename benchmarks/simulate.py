@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
-"""Measures the CPU time and the peak memory of three ways to train many small models.
+"""Measures the CPU time and the peak memory of four ways to train many small models.
 
     task      gossamer.simulate() with a gossamer.Task
     function  gossamer.simulate() with a training function
     stacked   the script in stacked.py
+    loop      a plain loop over the models and their optimizers, for a model that vmap cannot run
 
 All use one PyTorch thread and batches of 16, and test each peer's final model. Each measurement has its own
 process. It covers the whole call, including the start of the peers, the report and loading the results.
@@ -32,6 +33,7 @@ import resource
 import statistics
 import sys
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -129,6 +131,38 @@ class Attention(nn.Module):
         return self.head((queries @ keys.mT / math.sqrt(24)).softmax(-1) @ values)
 
 
+class Transformer(nn.Module):
+    """Two layers on the 14 rows of an image, with 17,898 parameters."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embed, self.head = nn.Linear(14, 32), nn.Linear(32, 10)
+        self.layers = nn.ModuleList(
+            nn.TransformerEncoderLayer(32, 4, 64, dropout=0, batch_first=True) for _ in range(2)
+        )
+
+    def forward(self, images: Tensor) -> Any:
+        rows = self.embed(images.unflatten(1, (14, 14)))
+        for layer in self.layers:
+            rows = layer(rows)
+        return self.head(rows.mean(1))
+
+
+class Branch(nn.Module):
+    """Depends on the values of its input, which vmap cannot run."""
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        return inputs if inputs[0, 0].isfinite() else inputs.nan_to_num()
+
+
+def branching_mlp() -> nn.Module:
+    return nn.Sequential(Branch(), mlp())
+
+
+def branching_transformer() -> nn.Module:
+    return nn.Sequential(Branch(), Transformer())
+
+
 def racks(peers: int, size: int = 16) -> dict[str, Any]:
     """Returns a network whose racks have as much bandwidth to the others as four of their peers."""
     switches = [
@@ -216,6 +250,12 @@ CASES = {
         },
         mixer=stacked.static_exponential,
     ),
+    "transformer": Case(Transformer, 32, 30, "stacked", 1.2),
+    "rule-transformer": Case(Transformer, 32, 30, "stacked", 1.2, {"algorithm": d_psgd}),
+    "loop-mlp": Case(branching_mlp, 64, 100, "loop", 1.2),
+    "loop-transformer": Case(branching_transformer, 32, 20, "loop", 1.2),
+    "rule-loop-mlp": Case(branching_mlp, 64, 100, "loop", 1.2, {"algorithm": d_psgd}),
+    "rule-loop-transformer": Case(branching_transformer, 32, 20, "loop", 1.2, {"algorithm": d_psgd}),
     "mlp-128": Case(mlp, 128, 40, "function", 1 / 4),
     "mlp-128-slow": Case(mlp, 128, 40, "function", 1 / 3, {"network": SLOW_LINKS}),
     "mlp-1024": Case(mlp, 1024, 10, "function", 1 / 4),
@@ -279,9 +319,6 @@ def run_stacked(case: Case) -> None:
     stacked.train(case.build(), case.mixer, case.peers, case.steps, TRAIN, TEST, case.correct)
 
 
-METHODS = {"task": run_task, "function": run_function, "stacked": run_stacked}
-
-
 def train_on_images(images: Tensor, labels: Tensor, steps: int, communicate: bool) -> None:
     model = nn.Sequential(
         *(nn.Conv2d(1, 8, 5), nn.ReLU(), nn.MaxPool2d(2)),
@@ -329,8 +366,8 @@ def run_own_rule(case: Case) -> None:
     gossamer.simulate(train, case.peers, progress=False)
 
 
-def run_plain_loop(case: Case) -> None:
-    models = [mlp() for _ in range(case.peers)]
+def run_plain_loop(case: Case) -> list[nn.Module]:
+    models = [case.build() for _ in range(case.peers)]
     optimizers = [torch.optim.SGD(model.parameters(), lr=LEARNING_RATE) for model in models]
     for _ in range(case.steps):
         for model, optimizer in zip(models, optimizers, strict=True):
@@ -338,6 +375,16 @@ def run_plain_loop(case: Case) -> None:
         sent = [[parameter.detach().clone() for parameter in model.parameters()] for model in models]
         for rank, model in enumerate(models):
             mix_with_two(model, [sent[rank - 1], sent[(rank + 1) % case.peers]])
+    return models
+
+
+def run_loop_and_test(case: Case) -> None:
+    for model in run_plain_loop(case):
+        with torch.no_grad():
+            cross_entropy(model.eval()(TEST[0]), TEST[1])
+
+
+METHODS = {"task": run_task, "function": run_function, "stacked": run_stacked, "loop": run_loop_and_test}
 
 
 class Cost(NamedTuple):
@@ -562,6 +609,7 @@ def main() -> int:
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the rows to this file")
     arguments = parser.parse_args()
     torch.set_num_threads(1)
+    warnings.filterwarnings("ignore", "torch.vmap cannot run|There is a performance drop")
     for run in METHODS.values():  # imports everything before the measurements
         run(dataclasses.replace(CASES["cnn-16"], peers=4, steps=2))
 

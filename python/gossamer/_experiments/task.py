@@ -10,11 +10,12 @@ from .._core import recorded_name
 from .._runtime.errors import ConfigError
 from .._runtime.peer import AVERAGED_PREFIX
 from .columns import COLUMNS, PEER_COLUMNS, RECORDED
+from .task_inputs import Inputs, map_inputs, named_inputs
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-Pair: TypeAlias = "tuple[Tensor, Tensor]"  # inputs and targets
+Pair: TypeAlias = "tuple[Inputs, Tensor]"  # inputs and targets
 Samples: TypeAlias = "Pair | Sequence[Pair]"  # one set, or one for each peer
 
 
@@ -31,14 +32,14 @@ class Task:
         results = gossamer.simulate(task, peers=256, algorithm="d-psgd", topology="ring", trainer=trainer)
 
     The simulator computes the gradients of many peers in one call of ``torch.vmap``, on the model's device,
-    which is several times faster than a function. Batched kernels round differently, so ``simulate()`` and
-    ``launch()`` agree only within rounding, and only without random layers such as dropout.
+    which is several times faster than a function. If that cannot run the model, the loss or the transform, it
+    computes one peer after the other, and warns once. Batched kernels round differently, so ``simulate()``
+    and ``launch()`` agree only within rounding, and only without random layers such as dropout.
 
     Each peer has its own random numbers and its own buffers, such as BatchNorm's statistics. The model, the
     loss and the transform must therefore take random numbers from PyTorch's global generator, and keep any
     state in buffers. They must reach parameters only through the modules of the running model, which is a
-    copy. The model and the loss must run under ``torch.vmap``, which rules out ``Tensor.item()`` and a branch
-    on the value of a tensor.
+    copy.
 
     The run raises ``ConfigError`` if its first training pass draws from another generator, changes an
     attribute of one of the task's modules, or changes a variable that the loss or the transform names. The
@@ -53,20 +54,22 @@ class Task:
             the run, and the model itself is not changed. Or a function without arguments, which builds the
             model for each run after the generators have been seeded with ``seeds.model``. The copies train in
             ``train()`` mode and are tested in ``eval()`` mode. If the model is in training mode, its
-            submodules in evaluation mode stay so. Trainable parameters and floating-point buffers must all
-            be float32, or float64 for a rule. Parameters without ``requires_grad`` stay frozen.
-        loss: Returns the mean loss of a batch as a scalar, given the outputs and the targets.
-        train: The inputs and the targets of the training set, with shapes ``(samples, ...)``. Both are copied
+            submodules in evaluation mode stay so. Parameters without ``requires_grad`` stay frozen, may
+            have any type, and are not copied. The others must be float32, or float64 for a rule, or bfloat16,
+            for which the peers keep float32 values.
+        loss: Returns the mean loss of a batch as a scalar, given the outputs and the targets. If the outputs
+            have ``logits``, as those of a Hugging Face model do, a loss of ``torch.nn`` gets only these.
+        train: The inputs and the targets of the training set, with shapes ``(samples, ...)``. The inputs are
+            a tensor, or a tuple or a dict of tensors, which become the model's positional or keyword
+            arguments. If ``forward()`` has only one parameter, that gets the tuple or dict. All are copied
             to the model's device. Partitions other than ``iid`` need class labels as targets: integers of
             shape ``(samples,)``. Or a list with one such pair for each peer, in place of a partition.
         test: The same for the test set. With a list, each peer tests its model on its own pair, and the
             averaged model is tested on all of them together. The results include an accuracy if the targets
-            are class labels and the outputs have the shape ``(batch, classes)``. It omits the samples whose
-            label is not one of these classes.
+            are class labels and the outputs or their ``logits`` have the shape ``(batch, classes)``. It omits
+            the samples whose label is not one of these classes.
         transform: Called as ``transform(inputs, training)`` on each batch of each peer, and returns the
             inputs of the model. ``training`` is False for test batches, which data augmentation should skip.
-            A transform that ``torch.vmap`` cannot run, such as torchvision's random crop, runs for one peer
-            after the other.
         metrics: Further results by name, or another ``accuracy``. Each is called as
             ``metric(outputs, targets)`` for a whole test set, and returns a number. It may use any library.
 
@@ -78,7 +81,7 @@ class Task:
     loss: Callable[[Any, Tensor], Tensor]
     train: Samples
     test: Samples
-    transform: Callable[[Tensor, bool], Tensor] | None = None
+    transform: Callable[[Any, bool], Inputs] | None = None
     metrics: Mapping[str, Callable[[Any, Tensor], Any]] | None = None
 
     def __post_init__(self) -> None:
@@ -109,7 +112,7 @@ class Task:
         return vars(self) | {"train": _without_rest(self.train), "test": _without_rest(self.test)}
 
     def __repr__(self) -> str:
-        train, test = (sum(len(inputs) for inputs, _ in parts_of(each)) for each in (self.train, self.test))
+        train, test = count_samples(self.train), count_samples(self.test)
         name = getattr(self.model, "__name__", type(self.model).__name__)
         return f"<Task: {name}, {train} training and {test} test samples>"
 
@@ -126,9 +129,13 @@ def parts_of(samples: Any) -> list[Pair]:
     return list(samples) if _is_divided(samples) else [samples]
 
 
+def count_samples(samples: Samples) -> int:
+    return sum(len(targets) for _, targets in parts_of(samples))
+
+
 def sizes_by_peer(samples: Samples) -> list[int]:
     """Returns an empty list unless each peer has its own samples."""
-    return [len(inputs) for inputs, _ in parts_of(samples)] if _is_divided(samples) else []
+    return [len(targets) for _, targets in parts_of(samples)] if _is_divided(samples) else []
 
 
 def describe_error(error: Exception) -> str:
@@ -137,14 +144,22 @@ def describe_error(error: Exception) -> str:
 
 
 def _is_divided(samples: Any) -> bool:
-    return isinstance(samples, tuple | list) and bool(samples) and isinstance(samples[0], tuple | list)
+    """The inputs of a single pair may be a tuple too, but its targets cannot."""
+    if not isinstance(samples, tuple | list) or not samples:
+        return False
+    return isinstance(samples[0], tuple | list) and isinstance(samples[-1], tuple | list)
 
 
 def _without_rest(samples: Any) -> Any:
     """A pickle has the whole storage of a slice, which a sweep would send to its workers with each run."""
+
+    def trim(tensor: Tensor) -> Tensor:
+        return tensor.clone() if tensor.untyped_storage().nbytes() > tensor.nbytes else tensor
+
     if _is_divided(samples):
         return list(map(_without_rest, samples))
-    return tuple(each.clone() if each.untyped_storage().nbytes() > each.nbytes else each for each in samples)
+    inputs, targets = samples
+    return map_inputs(trim, inputs), trim(targets)
 
 
 def _check_samples(name: str, samples: Any) -> None:
@@ -153,33 +168,48 @@ def _check_samples(name: str, samples: Any) -> None:
         return
     for peer, pair in enumerate(samples):
         _check_pair(f"{name}[{peer}]", pair)
-        for own, first in zip(pair, samples[0], strict=True):
-            own_kind, first_kind = (
-                f"{tuple(each.shape[1:])} of {each.dtype} on {each.device}" for each in (own, first)
+        own, first = _kinds_of_tensors(pair), _kinds_of_tensors(samples[0])
+        if own.keys() != first.keys():
+            raise ConfigError(
+                f"{name}[{peer}] has {', '.join(own)}, but {name}[0] has {', '.join(first)}; give all peers "
+                "the same inputs"
             )
-            if own_kind != first_kind:
+        for key, kind in own.items():
+            if kind != first[key]:
                 raise ConfigError(
-                    f"a sample of {name}[{peer}] is {own_kind}, but one of {name}[0] is {first_kind}; pad or "
-                    "convert them to one shape and type"
+                    f"a sample of {name}[{peer}] is {kind} in its {key}, but one of {name}[0] is "
+                    f"{first[key]}; pad or convert them to one shape and type"
                 )
+
+
+def _kinds_of_tensors(pair: Pair) -> dict[str, str]:
+    tensors = named_inputs(pair[0]) | {"targets": pair[1]}
+    return {key: f"{tuple(each.shape[1:])} of {each.dtype} on {each.device}" for key, each in tensors.items()}
 
 
 def _check_pair(name: str, samples: Any) -> None:
     import torch
 
-    is_pair = isinstance(samples, tuple | list) and len(samples) == 2
-    if not is_pair or not all(isinstance(each, torch.Tensor) and each.ndim > 0 for each in samples):
-        raise ConfigError(
-            f"{name} must be a pair of tensors, the inputs and the targets, and data for each peer a list of "
-            "such pairs; convert NumPy arrays with torch.from_numpy(), and write a training function for "
-            "data that does not fit into tensors"
-        )
-    inputs, targets = samples
-    if len(inputs) != len(targets) or len(inputs) == 0:
-        raise ConfigError(
-            f"{name} has {len(inputs)} inputs and {len(targets)} targets; pass at least one sample, and one "
-            "target for each"
-        )
+    usage = (
+        f"{name} must be a pair of tensors, the inputs and the targets, and data for each peer a list of "
+        "such pairs. The inputs may also be a tuple or a dict of tensors. Convert NumPy arrays with "
+        "torch.from_numpy() and a Dataset with torch.utils.data.default_collate(list(dataset)), call a "
+        'tokenizer with padding=True and return_tensors="pt", and write a training function for data that '
+        "does not fit into tensors"
+    )
+    if not isinstance(samples, tuple | list) or len(samples) != 2 or not named_inputs(samples[0]):
+        raise ConfigError(usage)
+    inputs, targets = named_inputs(samples[0]), samples[1]
+    for key, value in (inputs | {"targets": targets}).items():
+        if not isinstance(value, torch.Tensor) or value.ndim == 0:
+            found = "a scalar" if isinstance(value, torch.Tensor) else f"the type {type(value).__name__}"
+            raise ConfigError(f"{name} has {found} as its {key}; {usage}")
+    for key, value in inputs.items():
+        if len(value) != len(targets) or len(value) == 0:
+            raise ConfigError(
+                f"{name} has {len(value)} {key} and {len(targets)} targets; pass at least one sample, and "
+                "one target for each"
+            )
 
 
 def _check_metrics(metrics: Any) -> None:

@@ -20,7 +20,8 @@ from .task_data import SampleSet
 from .task_evaluation import Scores, TaskTester
 from .task_memory import explaining_failed_allocations
 from .task_model import TaskModel, Tensors
-from .task_passes import PeerSlice, TaskPasses
+from .task_pass import PeerSlice
+from .task_passes import TaskPasses
 from .task_slices import SliceRunner
 
 
@@ -101,9 +102,9 @@ def open_adapter(task: Task, config: TaskConfig) -> Iterator[TaskAdapter]:
         cudnn = {"deterministic": True, "benchmark": False}
         if any(isinstance(module, torch.nn.RNNBase) for module in model.module.modules()):
             cudnn["enabled"] = False  # its recurrent kernels need the weights of one model in one block
-            restore.enter_context(warnings.catch_warnings())
-            # vmap calls the fused LSTM of a CPU for each peer, which is as fast as its batched parts.
-            warnings.filterwarnings("ignore", "There is a performance drop .* aten::mkldnn_rnn_layer")
+        # vmap calls the fused LSTM and attention for each peer, which is as fast as their batched parts.
+        restore.enter_context(warnings.catch_warnings())
+        warnings.filterwarnings("ignore", "There is a performance drop .* aten::(mkldnn_rnn|\\w*attention)")
         for name, value in cudnn.items():
             restore.callback(setattr, torch.backends.cudnn, name, getattr(torch.backends.cudnn, name))
             setattr(torch.backends.cudnn, name, value)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from .._core import TestRows, TorchSamples
-from .task import Samples, Task, parts_of, sizes_by_peer
+from .task import Samples, Task, count_samples, parts_of, sizes_by_peer
+from .task_inputs import map_inputs, named_inputs
 
 
 class SampleSet:
@@ -20,12 +22,13 @@ class SampleSet:
 
     def __init__(self, samples: Samples, device: torch.device | None = None) -> None:
         inputs, targets = zip(*parts_of(samples), strict=True)
-        self._inputs, self._targets = _join(inputs).to(device), _join(targets).to(device)
-        self.input_size = math.prod(self._inputs.shape[1:])
+        self._inputs = map_inputs(lambda *parts: _join(parts).to(device), *inputs)
+        self._targets = _join(targets).to(device)
+        self.input_size = sum(math.prod(each.shape[1:]) for each in named_inputs(self._inputs).values())
 
-    def inputs(self, rows: Tensor) -> Tensor:
-        """Returns a copy, with the dimensions of ``rows`` first."""
-        return _select(self._inputs, rows)
+    def inputs(self, rows: Tensor) -> Any:
+        """Returns a copy, in which each tensor has the dimensions of ``rows`` first."""
+        return map_inputs(lambda samples: _select(samples, rows), self._inputs)
 
     def targets(self, rows: Tensor) -> Tensor:
         return _select(self._targets, rows)
@@ -35,12 +38,11 @@ def describe_samples(task: Task) -> TorchSamples:
     """Returns what the trainer needs to partition the samples."""
     targets = _join(tuple(targets for _, targets in parts_of(task.train)))
     labels = targets.cpu().long().unique(return_inverse=True)[1].tolist() if are_labels(targets) else []
-    test_size = sum(len(targets) for _, targets in parts_of(task.test))
     return TorchSamples.create(
         len(targets),
         labels,
         sizes_by_peer(task.train),
-        test_size,
+        count_samples(task.test),
         sizes_by_peer(task.test),
         bool(task.metrics),
     )
@@ -66,4 +68,6 @@ def _join(parts: tuple[Tensor, ...]) -> Tensor:
 
 
 def _select(samples: Tensor, rows: Tensor) -> Tensor:
-    return samples.index_select(0, rows.flatten().to(samples.device)).unflatten(0, rows.shape)
+    if rows.ndim > 1:
+        return _select(samples, rows.flatten()).unflatten(0, rows.shape)
+    return samples.index_select(0, rows.to(samples.device))

@@ -1,8 +1,7 @@
-"""The model of a ``Task`` for one run: its checks, its copies, and the layout of its weights."""
+"""The model of a ``Task`` for one run: its checks and the layout of its weights."""
 
 from __future__ import annotations
 
-import copy
 from typing import Any
 
 import torch
@@ -10,12 +9,11 @@ from torch import Tensor, nn
 
 from .._runtime import rng
 from .._runtime.errors import ConfigError
+from .._state.averaged_model import singular_vectors
 from .._state.stored_form import MODEL_FILE_DTYPES
 from .task import Task, describe_error
-
-USE_FUNCTION = "pass a training function instead of the task"
-
-Tensors = dict[str, Tensor]
+from .task_copies import NARROW_DTYPES, USE_FUNCTION, OwnCopy
+from .task_copies import Tensors as Tensors
 
 
 class TaskModel:
@@ -25,9 +23,11 @@ class TaskModel:
         seed: For a model that a function builds.
 
     Attributes:
-        module: Has the initial values. Only its copies compute.
+        module: Has the initial values. Only its copies compute. Its frozen parameters are the user's.
+        dtype: That of the weights and the floating-point buffers, also if the module has narrower ones.
         parameters: The trainable ones, in the order of a vector of weights.
         buffers: The floating-point ones come first, as the trainer expects.
+        singular_vectors: The names of the buffers of spectral norm, which must not be averaged.
         size: The length of a vector of weights.
 
     Raises:
@@ -38,11 +38,14 @@ class TaskModel:
         given = task.model if isinstance(task.model, nn.Module) else _build(task.model, seed)
         self.device, self.dtype = _check_model(given)
         self.module = _copy_for_training(given)
-        self.parameters = {name: each for name, each in self.module.named_parameters() if each.requires_grad}
-        self.buffers = dict(sorted(self.module.named_buffers(), key=lambda item: item[1].dtype != self.dtype))
+        self.parameters = {
+            name: self._widen(each) for name, each in self.module.named_parameters() if each.requires_grad
+        }
+        buffers = {name: self._widen(each) for name, each in self.module.named_buffers()}
+        self.buffers = dict(sorted(buffers.items(), key=lambda item: item[1].dtype != self.dtype))
+        self.singular_vectors = singular_vectors(self.module)
         self._sizes = [value.numel() for value in self.parameters.values()]
         self.size = sum(self._sizes)
-        self._ties = _find_ties(self.module)
 
     def initial_weights(self) -> Tensor:
         return torch.cat([value.detach().flatten() for value in self.parameters.values()])
@@ -56,24 +59,26 @@ class TaskModel:
         }
 
     def state_dict(self, weights: Tensor, buffers: Tensors) -> Tensors:
-        """Returns the tensors of a model file, which has each tied tensor once."""
+        """Returns the tensors of a model file, which has each tied tensor once.
+
+        They are contiguous, in host memory, and do not overlap, as safetensors requires.
+        """
         saved = self.module.state_dict().keys()
-        parameters = {name: value.detach() for name, value in self.module.named_parameters()}
-        return (
-            parameters
+        tensors = (
+            dict(self.module.named_parameters())
             | self.split_weights(weights)
             | {name: buffers[name] for name in buffers if name in saved}
         )
+        state, storages = {}, set()
+        for name, value in tensors.items():
+            storage = value.untyped_storage()
+            is_alone = storage.nbytes() == value.nbytes and storage.data_ptr() not in storages
+            state[name] = value.detach().to("cpu", copy=not is_alone).contiguous()
+            storages.add(storage.data_ptr())
+        return state
 
-    def call(self, module: nn.Module, state: Tensors, inputs: Any) -> Any:
-        """Runs a copy of the model with these tensors. ``state`` gets the buffers that the model replaces."""
-        state |= {name: state[first] for name, first in self._ties.items() if first in state}
-        return torch.func.functional_call(module, state, (inputs,), tie_weights=False)
-
-
-def copy_modules(model: nn.Module) -> nn.Module:
-    """Returns a copy that shares the parameters and buffers."""
-    return copy.deepcopy(model, {id(tensor): tensor for tensor in (*model.parameters(), *model.buffers())})
+    def _widen(self, value: Tensor) -> Tensor:
+        return value.to(self.dtype) if value.dtype in NARROW_DTYPES else value
 
 
 def _build(function: Any, seed: int) -> nn.Module:
@@ -102,11 +107,16 @@ def _check_model(model: nn.Module) -> tuple[torch.device, torch.dtype]:
             raise ConfigError(
                 f"{name} of the task's model has a hook, which its copies would lose; {USE_FUNCTION}"
             )
-        is_averaged = value.requires_grad or (name in buffers and value.is_floating_point())
-        if value.dtype != dtype and (is_averaged or value.dtype not in MODEL_FILE_DTYPES):
+        if value.requires_grad:
+            is_supported = value.dtype in (dtype, torch.bfloat16)  # float16 would need loss scaling
+        elif name in buffers and value.is_floating_point():
+            is_supported = value.dtype in (dtype, *NARROW_DTYPES)
+        else:
+            is_supported = value.dtype in (dtype, *MODEL_FILE_DTYPES)
+        if not is_supported:
             raise ConfigError(
-                f"{name} of the task's model has the type {value.dtype}; convert the whole model to float32, "
-                "or to float64 for a rule"
+                f"{name} of the task's model has the type {value.dtype}; convert the whole model to float32 "
+                "or bfloat16, or to float64 for a rule"
             )
     devices = {value.device for value in parameters.values()}
     if len(devices) > 1:
@@ -117,29 +127,16 @@ def _check_model(model: nn.Module) -> tuple[torch.device, torch.dtype]:
 def _copy_for_training(given: nn.Module) -> nn.Module:
     """Within a model in training mode, the modules in evaluation mode stay so."""
     try:
-        model = copy.deepcopy(given)
+        own = OwnCopy(given)
     except Exception as error:
         raise ConfigError(
             f"copy.deepcopy() cannot copy the task's model; {USE_FUNCTION}\n{describe_error(error)}"
         ) from error
+    model = own.module
     frozen = {module for module in model.modules() if model.training and not module.training}
-    model.train()  # a module may override it, to freeze its children or to change its weights
-    for module, mode in [(each, each.training and each not in frozen) for each in model.modules()]:
-        if module.training != mode:
-            module.train(mode)
+    with own.changing_modes():
+        model.train()  # a module may override it, to freeze its children or to change its weights
+        for module, mode in [(each, each.training and each not in frozen) for each in model.modules()]:
+            if module.training != mode:
+                module.train(mode)
     return model
-
-
-def _find_ties(model: nn.Module) -> dict[str, str]:
-    """Returns the first name of each tied tensor, by its other names.
-
-    functional_call() can find them too, but then fails to restore a module that has several parents.
-    """
-    first = {tensor: name for name, tensor in (*model.named_parameters(), *model.named_buffers())}
-    ties = {}
-    for prefix, module in model.named_modules():
-        for members in module.named_parameters, module.named_buffers:
-            for name, tensor in members(prefix, recurse=False, remove_duplicate=False):
-                if name != first[tensor]:
-                    ties[name] = first[tensor]
-    return ties

@@ -1,39 +1,47 @@
-"""Computes a model's outputs for a whole test set, with the activations of only one batch at a time.
+"""The outputs of a ``Task``'s model: their logits, their loss, and those of a whole test set.
 
 A loss with ignored targets or weights is not the mean of its values on batches, so it needs all outputs.
 """
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_flatten, tree_unflatten
+from torch.utils._pytree import tree_flatten, tree_leaves, tree_unflatten
 
 from .._runtime.errors import ConfigError
+from .task_copies import NARROW_DTYPES
 
-_BATCH_SIZE = 1024
+BATCH_SIZE = 1024
+
+# How much the outputs of a sample may differ between batches because of rounding, relative to their norm.
+_TOLERANCE = 1e-3
+_NARROW_TOLERANCE = 3e-2
 
 
 class _CannotJoinError(Exception):
     """An output of several batches does not tell that of all their samples."""
 
 
-def predict_all(predict: Callable[[Tensor], Any], indices: Tensor) -> Any:
+def predict_all(predict: Callable[[Tensor], Any], indices: Tensor, is_narrow: bool) -> Any:
     """Returns ``predict(indices)``, from smaller batches if their outputs can be joined."""
-    if len(indices) <= _BATCH_SIZE:
+    if len(indices) <= BATCH_SIZE:
         return predict(indices)
-    count = math.ceil(len(indices) / _BATCH_SIZE)
+    count = math.ceil(len(indices) / BATCH_SIZE)
     bounds = [len(indices) * index // count for index in range(1, count)]
     bounds[0] -= 1  # if the sizes differ, the shapes show the dimension of the samples
     batches = indices.tensor_split(bounds)
     try:
-        return _join([predict(batch) for batch in batches], [len(batch) for batch in batches])
+        outputs = _join([predict(batch) for batch in batches], [len(batch) for batch in batches])
+        _check_order(outputs, len(indices), lambda: predict(indices[:2]), is_narrow)
+        return outputs
     except _CannotJoinError:
-        pass  # frees the batches' outputs
+        outputs = None  # frees them
     return predict(indices)
 
 
@@ -60,8 +68,46 @@ def _join_leaf(parts: tuple[Any, ...], sizes: list[int]) -> Tensor | None:
     raise _CannotJoinError
 
 
-def as_loss(result: Any) -> Tensor:
-    """Returns the result of a task's loss. Raises ConfigError unless it is a scalar tensor."""
+def _check_order(outputs: Any, samples: int, predict_start: Callable[[], Any], is_narrow: bool) -> None:
+    """A dimension that merges the samples with another one, such as time, may have either of them outside."""
+    leaves = tree_leaves(outputs)
+    if all(leaf is None or samples in leaf.shape or leaf.numel() < samples for leaf in leaves):
+        return
+    for leaf, start in zip(leaves, tree_leaves(predict_start()), strict=True):
+        if leaf is not None:
+            if not differ_only_by_rounding(start, leaf[tuple(map(slice, start.shape))], is_narrow):
+                raise _CannotJoinError
+
+
+def differ_only_by_rounding(actual: Tensor, expected: Tensor, is_narrow: bool) -> bool:
+    """``is_narrow`` says whether the model computes with 16 bits."""
+    is_narrow = is_narrow or actual.dtype in NARROW_DTYPES or torch.is_autocast_enabled(actual.device.type)
+    actual, expected = (each.float().nan_to_num(0, 0, 0) for each in (actual, expected))  # masked logits
+    tolerance = _NARROW_TOLERANCE if is_narrow else _TOLERANCE
+    return bool((actual - expected).norm() <= tolerance * expected.norm())
+
+
+def logits_of(outputs: Any) -> Any:
+    """Returns the member ``logits``, which a Hugging Face model has, or else the outputs themselves."""
+    if isinstance(outputs, Mapping):
+        return outputs.get("logits", outputs)
+    return getattr(outputs, "logits", outputs)
+
+
+def without_cache(outputs: Any) -> Any:
+    """Drops the cache for text generation from the outputs of a Hugging Face model. It cannot be joined."""
+    if not isinstance(outputs, Mapping) or not hasattr(outputs, "to_tuple"):
+        return outputs
+    members = {key: value for key, value in outputs.items() if not hasattr(value, "get_seq_length")}
+    return type(outputs)(**members) if len(members) < len(outputs) else outputs
+
+
+def compute_loss(loss: Callable[[Any, Tensor], Any], outputs: Any, targets: Tensor) -> Tensor:
+    """Calls a task's loss. Raises ConfigError unless its result is a scalar tensor."""
+    function = loss.func if isinstance(loss, functools.partial) else loss
+    if str(getattr(function, "__module__", "")).startswith(("torch.nn.", "torch._C")):  # takes only tensors
+        outputs = logits_of(outputs)
+    result = loss(outputs, targets)
     if isinstance(result, Tensor) and result.ndim == 0:
         return result
     found = f"the shape {tuple(result.shape)}" if isinstance(result, Tensor) else f"a {type(result).__name__}"

@@ -26,6 +26,10 @@ def seed_generator(device: torch.device, seed: int) -> None:
         torch.manual_seed(seed)
 
 
+class _RunAloneError(Exception):
+    """A slice must be repeated while no other one runs."""
+
+
 class SliceRunner:
     """Calls a function for each slice of peers. Call ``close()`` afterwards.
 
@@ -39,6 +43,9 @@ class SliceRunner:
         self._is_on_cpu = device.type == "cpu"
         self._pool = futures.ThreadPoolExecutor(len(os.sched_getaffinity(0)), "gossamer gradients")
         self._is_random: dict[int, bool] = {}  # by the elements of a peer, which depend on its batch size
+        self._is_in_threads = False
+        self._has_drawn = False  # in the current slice
+        self._seeded_state = torch.get_rng_state()
 
     def run(self, seeds: list[int], elements: int, compute: Callable[[slice], None]) -> None:
         """Takes a seed for each peer, and the number of one peer's weights and inputs."""
@@ -50,7 +57,25 @@ class SliceRunner:
             for part in slices:
                 self._compute_alone(part, seeds, compute)
         else:
-            self._run_in_threads(slices, compute)
+            for part in self._run_in_threads(slices, compute):
+                self._is_random[elements] |= self._compute_alone(part, seeds, compute)
+
+    def seed(self, seed: int) -> None:
+        """Lets a slice seed the generators for one of its peers. Call ``require_own_draws()`` afterwards."""
+        if not self._is_in_threads:
+            self._has_drawn = self._has_drawn or self._generator_has_changed()
+            seed_generator(self._device, seed)
+            self._seeded_state = torch.get_rng_state()
+
+    def require_alone(self) -> None:
+        """If other slices are running, ends this one, which must not have written anything, to repeat it."""
+        if self._is_in_threads:
+            raise _RunAloneError
+
+    def require_own_draws(self) -> None:
+        """The same if any of them has drawn random numbers, as a branch may that the first has not taken."""
+        if self._is_in_threads and self._generator_has_changed():
+            raise _RunAloneError
 
     def close(self) -> None:
         self._pool.shutdown()
@@ -65,24 +90,33 @@ class SliceRunner:
 
     def _compute_alone(self, part: slice, seeds: list[int], compute: Callable[[slice], None]) -> bool:
         """Returns whether the slice has drawn random numbers on the CPU."""
-        seed_generator(self._device, seeds[part.start])
-        state = torch.get_rng_state()
+        self.seed(seeds[part.start])
+        self._has_drawn = False
         compute(part)
-        return not torch.equal(state, torch.get_rng_state())
+        return self._has_drawn or self._generator_has_changed()
 
-    def _run_in_threads(self, slices: list[slice], compute: Callable[[slice], None]) -> None:
+    def _generator_has_changed(self) -> bool:
+        return not torch.equal(self._seeded_state, torch.get_rng_state())
+
+    def _run_in_threads(self, slices: list[slice], compute: Callable[[slice], None]) -> list[slice]:
+        """Returns the slices that must be repeated."""
         dtype, enabled = torch.get_autocast_dtype("cpu"), torch.is_autocast_enabled("cpu")
 
-        def compute_like_caller(part: slice) -> None:
-            with torch.autocast("cpu", dtype, enabled):  # each thread has its own setting
-                compute(part)
+        def compute_like_caller(part: slice) -> bool:
+            try:
+                with torch.autocast("cpu", dtype, enabled):  # each thread has its own setting
+                    compute(part)
+            except _RunAloneError:
+                return False
+            return True
 
-        started: list[futures.Future[None]] = []
+        started: list[futures.Future[bool]] = []
+        self._is_in_threads, self._seeded_state = True, torch.get_rng_state()
         try:
             started.extend(self._pool.submit(compute_like_caller, part) for part in slices)
-            for future in started:
-                future.result()
+            return [part for part, future in zip(slices, started, strict=True) if not future.result()]
         finally:  # the caller may free what the threads use
             for future in started:
                 future.cancel()
             futures.wait(started)
+            self._is_in_threads = False

@@ -33,7 +33,7 @@ def open_task(task: Task, config: TaskConfig, simulated: bool) -> Iterator[Torch
                 "the task's model is in float64, but the built-in algorithms train in float32; use float32, "
                 "or write the algorithm as a rule, which also runs in float64"
             )
-        place = kernel_device(adapter.model.device) if simulated else _HOST
+        place = kernel_device(adapter.model.device, config.check_gpu) if simulated else _HOST
         check_models_fit(adapter.model, config.peers if simulated else 1, place, config)
         native = TorchModel.create(TaskTrainer(adapter, place))
         if place != _HOST:
@@ -80,7 +80,12 @@ class TaskTrainer:
     def averaged_buffers(self, buffers: bytearray) -> list[int]:
         """Takes the first peer's buffers, and returns the indices of those that are averaged."""
         values = _split_buffers(self._adapter.model, torch.frombuffer(buffers, dtype=torch.uint8)[None])
-        return [index for index, value in enumerate(values.values()) if not is_copied(value[0])]
+        singular = self._adapter.model.singular_vectors
+        return [
+            index
+            for index, (name, value) in enumerate(values.items())
+            if not is_copied(value[0], name in singular)
+        ]
 
 
 class _CopiedState:
@@ -127,22 +132,24 @@ def _add_tensors(native: TorchModel, model: TaskModel) -> None:
     for name, value in model.parameters.items():
         native.add_parameter(name, list(value.shape), _to_bytes(value))
 
-    untrained: list[tuple[str, Tensor, UntrainedKind]] = []
     saved = model.module.state_dict().keys()
-    for name, buffer in model.buffers.items():
+    for name, value in model.buffers.items():
         kind = UntrainedKind.BUFFER if name in saved else UntrainedKind.TEMPORARY_BUFFER
-        untrained.append((name, buffer, kind))
+        native.add_untrained(name, MODEL_FILE_DTYPES[value.dtype], list(value.shape), kind, _to_bytes(value))
     for name, value in model.module.named_parameters():
         if not value.requires_grad:
-            untrained.append((name, value, UntrainedKind.FROZEN))
-    for name, tensor, kind in untrained:
-        native.add_untrained(
-            name, MODEL_FILE_DTYPES[tensor.dtype], list(tensor.shape), kind, _to_bytes(tensor)
-        )
+            _add_frozen(native, name, value)
+
+
+def _add_frozen(native: TorchModel, name: str, value: Tensor) -> None:
+    values = as_array(_as_bytes(value.cpu()))
+    native.add_frozen(name, MODEL_FILE_DTYPES[value.dtype], list(value.shape), values)
 
 
 def _as_bytes(tensor: Tensor) -> Tensor:
-    return tensor.detach().clone(memory_format=torch.contiguous_format).view(-1).view(torch.uint8)
+    """Copies only a tensor that is not contiguous."""
+    flat = tensor.detach().contiguous().as_strided([tensor.numel()], [1])  # one element may have any stride
+    return flat.view(torch.uint8)
 
 
 def _to_bytes(tensor: Tensor) -> bytes:

@@ -249,6 +249,10 @@ def by_token(scores, targets):
             lambda scores: scores.flatten(0, 1),
             lambda scores, targets: cross_entropy(scores, targets.flatten()),
         ),
+        (
+            lambda scores: scores.transpose(0, 1).flatten(0, 1),
+            lambda scores, targets: cross_entropy(scores, targets.T.flatten()),
+        ),
         (lambda scores: scores.transpose(0, 1), lambda scores, targets: by_token(scores, targets.T)),
         (
             lambda scores: {"scores": scores, "unused": None, "constant": torch.tensor(2.0)},
@@ -259,7 +263,7 @@ def by_token(scores, targets):
             lambda outputs, targets: by_token(outputs[0], targets) + outputs[1],
         ),
     ],
-    ids=["batch-first", "flat", "time-first", "dict", "statistic"],
+    ids=["batch-first", "flat", "flat-time-first", "time-first", "dict", "statistic"],
 )
 def test_test_loss_is_that_of_the_whole_test_set(finish, loss):
     tokens = torch.randint(8, (2500, 4))
@@ -737,25 +741,10 @@ def test_sweep_tells_apart_tasks_with_equal_weights_and_data():
 # Errors.
 
 
-def checkpointed(inputs):
-    return torch.utils.checkpoint.checkpoint(torch.sin, inputs, use_reentrant=False)
-
-
-@pytest.mark.parametrize(
-    "layer",
-    [
-        Apply(lambda inputs: inputs * inputs.max().item()),
-        Apply(lambda inputs: inputs if inputs.sum() > 0 else -inputs),
-        Apply(lambda inputs: inputs * random.random()),
-        Apply(lambda inputs: inputs * numpy.random.rand()),
-        Apply(checkpointed),
-        nn.BatchNorm1d(8, momentum=None),
-    ],
-    ids=["item", "branch", "random", "numpy", "checkpoint", "cumulative"],
-)
-def test_model_that_vmap_cannot_run_points_to_a_function(layer):
-    with raises("pass a training function"):
-        gossamer.simulate(task_of(mlp(layer)), **D_PSGD)
+@pytest.mark.parametrize("draw", [random.random, numpy.random.rand], ids=["random", "numpy"])
+def test_other_global_generators_point_to_a_function(draw):
+    with raises("random numbers from", "pass a training function"):
+        gossamer.simulate(task_of(mlp(Apply(lambda inputs: inputs * draw()))), **D_PSGD)
 
 
 class Stateful(nn.Module):
@@ -779,7 +768,7 @@ class Stateful(nn.Module):
         (lambda self, inputs: setattr(self, "last", inputs), "changes model.1.last"),
         (lambda self, inputs: setattr(self, "mean", inputs.mean(0)), "changes model.1.mean"),
         (lambda self, inputs: self.history.append(1), "changes model.1.history"),
-        (lambda self, inputs: self.total.add_(1), "torch.vmap cannot run"),
+        (lambda self, inputs: self.total.add_(1), "changes model.1.total"),
         (lambda self, inputs: self.generator.random(), "random numbers from model.1.generator"),
     ],
     ids=["number", "new", "empty-buffer", "list", "tensor", "generator"],
@@ -920,12 +909,12 @@ def test_settings_that_do_not_suit_a_task(settings, message, start):
     [
         ({"model": "mlp"}, "must be a torch.nn.Module"),
         ({"model": mlp().requires_grad_(False)}, "no trainable parameters"),
+        ({"model": mlp().half()}, "to float32 or bfloat16"),
         ({"model": nn.LazyLinear(3)}, "initialize the model"),
         ({"loss": nn.CrossEntropyLoss}, "must be a function"),
         ({"loss": nn.CrossEntropyLoss(reduction="none")}, "as a scalar tensor"),
         ({"train": torch.utils.data.TensorDataset(*TRAIN)}, "pair of tensors"),
         ({"train": [tensor.numpy() for tensor in TRAIN]}, "torch.from_numpy"),
-        ({"train": (TRAIN[0], TRAIN[1].byte())}, "use labels.long"),
         ({"test": (TEST[0], TRAIN[1])}, "30 inputs and 96 targets"),
         ({"train": samples(3, 1)}, "too few for 4 peers"),
     ],

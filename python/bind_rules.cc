@@ -66,7 +66,8 @@ void bind_rule_plan(nb::module_& module) {
                    [](const RulePlan& self) {
                      const TrainerOptions& training = self.run.trainer;
                      return training.optimizer.learning_rate != OptimizerOptions().learning_rate ||
-                            training.schedule.kind != "constant" || training.schedule.warmup_epochs > 0;
+                            training.schedule.kind != "constant" || training.schedule.warmup_epochs > 0 ||
+                            training.schedule.warmup_steps > 0;
                    })
       .def_prop_ro("saves_models", [](const RulePlan& self) { return self.run.report.save_models; })
       .def("edges", &RulePlan::edges, "round"_a,

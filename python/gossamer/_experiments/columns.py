@@ -14,6 +14,7 @@ COLUMNS = ("seed", *PROGRESS, *METRICS, *NOTES)
 
 EXCLUDED = "excluded"
 JOINED = "joined"  # marks the first record of a peer that has joined the run in progress
+DECLARED = "bytes_declared"  # the part of `bytes_sent` whose size a rule has declared
 EVALUATION_COSTS = ["evaluation_seconds", "evaluation_bytes"]
 # The curves' names for what the peers have measured on their local models.
 LOCAL = {"test_loss": "local_test_loss", "accuracy": "local_accuracy"}

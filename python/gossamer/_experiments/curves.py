@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 from .._runtime.peer import AVERAGED_PREFIX
 from .columns import (
     COUNTERS,
+    DECLARED,
     EVALUATION_COSTS,
     EXCLUDED,
     JOB_COLUMNS,
@@ -168,7 +169,7 @@ def _final_results(
     final = _other_results(counted).mean().dropna().drop(list(_AVERAGED), errors="ignore").to_dict()
     for name in "seconds", "bytes_sent", "test_loss", "accuracy", "consensus_distance":
         final[name] = run[name]
-    final["bytes_received"] = peers.bytes_received.mean()
+    final |= peers.filter(["bytes_received", DECLARED]).mean().to_dict()
     final |= counted[list(LOCAL)].mean().rename(LOCAL).to_dict()
     final["step"] = _final_step(run, peers, records)
     for name, values in _local_results(counted).items():
@@ -179,7 +180,8 @@ def _final_results(
 
 def _other_results(peers: pandas.DataFrame) -> pandas.DataFrame:
     """Returns the final values of the user's own metrics."""
-    return peers.drop(columns=[*PEER_COLUMNS, *JOB_COLUMNS, "peer", "finished", EXCLUDED, *EVALUATION_COSTS])
+    own = *PEER_COLUMNS, *JOB_COLUMNS, "peer", "finished", EXCLUDED, DECLARED, *EVALUATION_COSTS
+    return peers.drop(columns=peers.columns.intersection(own))
 
 
 def _local_results(peers: pandas.DataFrame) -> pandas.DataFrame:
@@ -209,7 +211,7 @@ def _mean_records(
     metrics = records.select_dtypes("number").drop(columns=EVALUATION_COSTS, errors="ignore")
     metrics = metrics.rename(columns=LOCAL).rename(columns=_AVERAGED)
     is_excluded = records[EXCLUDED].astype(bool)
-    for name in metrics.columns.difference(["peer", *PROGRESS, *COUNTERS, "consensus_distance"]):
+    for name in metrics.columns.difference(["peer", *PROGRESS, *COUNTERS, DECLARED, "consensus_distance"]):
         metrics[name] = metrics[name].mask(is_excluded)
     metrics[EXCLUDED] = is_excluded.astype(float)
     metrics[_IS_COMPLETE] = _are_complete(run["config"], records).astype(float)
@@ -245,7 +247,15 @@ def _are_complete(config: dict[str, Any], records: pandas.DataFrame) -> pandas.S
 
 def _is_local(name: str) -> bool:
     """Returns whether a column of the curves is what each peer has measured by itself."""
-    common = (*PROGRESS, *COUNTERS, *_AVERAGED.values(), "consensus_distance", EXCLUDED, _IS_COMPLETE)
+    common = (
+        *PROGRESS,
+        *COUNTERS,
+        DECLARED,
+        *_AVERAGED.values(),
+        "consensus_distance",
+        EXCLUDED,
+        _IS_COMPLETE,
+    )
     return name not in common and not name.startswith(AVERAGED_PREFIX)
 
 

@@ -16,6 +16,7 @@ from .._core import read_summary, read_yaml
 from .._runtime.peer import AVERAGED_PREFIX, StrPath
 from .columns import (
     COLUMNS,
+    DECLARED,
     EVALUATION_COSTS,
     EXCLUDED,
     JOB_COLUMNS,
@@ -58,6 +59,9 @@ class Results:
     ``set_topology()``, the label ``topology`` ends with ``(changed)``. Means over the peers leave out those
     of ``Gossip.exclude()``, except for times and traffic. The column ``excluded`` of ``peers`` and
     ``metrics`` marks them.
+
+    If a rule has declared the ``bits`` of a message, the label ``compression`` ends with ``declared``, and
+    all frames have ``bytes_declared``: the part of ``bytes_sent`` that rests on the rule's word.
 
     Attributes:
         runs: One row per run: ``steps``, ``seconds``, ``bytes_sent`` (mean per peer), the ``test_loss`` and
@@ -244,8 +248,13 @@ def read_run(directory: Path, name: str, values: Mapping[int, Any] | None = None
     arguments = json.loads(_read_text(directory / LABELS_FILE) or "{}")
     if "topology" in arguments and _TOPOLOGY_CHANGED in metrics:  # the summary's own label says so already
         arguments["topology"] = f"{arguments['topology']} (changed)"
+    labels |= arguments
+    if DECLARED in metrics:
+        run[DECLARED] = peers[DECLARED].mean() if DECLARED in peers else math.nan
+        codec = labels["compression"]
+        labels["compression"] = "declared" if codec == "none" else f"{codec} and declared"
     by_process = [values.get(rank) for rank in range(processes)]
-    return Results(pandas.DataFrame([run]), peers, metrics, values=by_process).assign(**labels | arguments)
+    return Results(pandas.DataFrame([run]), peers, metrics, values=by_process).assign(**labels)
 
 
 def without_run(values: Mapping[int, Any]) -> Results:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import copy
 from collections.abc import Iterable, Iterator, Sequence
 
 import torch
@@ -53,13 +54,25 @@ class StackedTask:
             name: value.expand(len(ranks), *value.shape).clone() for name, value in self.model.buffers.items()
         }
 
-    def gradients(self, weights: Tensor, step: int | None) -> tuple[Tensor, Tensor]:
+    def copy_buffers(self) -> Tensors:
+        return {name: value.clone() for name, value in self.buffers.items()}
+
+    def fork(self, buffers: Tensors) -> StackedTask:
+        """Returns a task with other buffers, whose passes do not affect the random numbers of this one."""
+        other = copy.copy(self)
+        other.buffers, other._whole_passes = buffers, 0
+        return other
+
+    def gradients(
+        self, weights: Tensor, step: int | None, update_buffers: bool = True
+    ) -> tuple[Tensor, Tensor]:
         """Returns the losses and the gradients, which are means over the batches of the step."""
+        buffers = self.buffers if update_buffers else self.copy_buffers()
 
         def compute(batch: int | None) -> tuple[Tensor, Tensor]:
             losses, gradients = weights.new_empty(len(weights)), weights.new_empty(weights.shape)
             for positions, rows, seeds in self._groups(batch):
-                peers = _MatrixRows(positions, weights, self.buffers, gradients)
+                peers = _MatrixRows(positions, weights, buffers, gradients)
                 losses[peers.all] = self._adapter.gradients(peers, rows, seeds).to(losses.dtype)
             return losses, gradients
 

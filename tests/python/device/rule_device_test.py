@@ -4,6 +4,7 @@ import sys
 from collections import Counter
 
 import pytest
+import torch
 from helpers.devices import FAKE_GPUS
 from helpers.rules import classifier, every_call, run, values_of
 from helpers.training import long
@@ -27,6 +28,33 @@ def final_weights(device, start):
 def test_gpu_agrees_with_the_cpu(start, fork_server):
     expected = fork_server.call(final_weights, "cpu", "simulate")
     assert fork_server.call(final_weights, "cuda", start) == pytest.approx(expected, abs=1e-4)
+
+
+def structured(peer, x):
+    for step in peer.steps():
+        g = peer.gradient(x) - peer.gradient(x / 2, "same", update_buffers=False)
+        x = x - peer.lr * peer.join(layer / layer.numel() for layer in peer.layers(g).values())
+        silent = (peer.rank + step) % 3 == 0
+        x, peer.buffers = peer.mix(x, peer.buffers, bits=800 * peer.rank, silent=silent, fill="own")
+        x = x + peer.neighbours(x, bits=8, silent=silent, fill=0).mean(0) / 10
+        peer.report(x)
+        peer.diagnose(x, norm=lambda peers, x: peers.gradients(x.mean(0)).norm(dim=1) / peers.samples)
+    return torch.cat([x, *peer.buffers.values()])
+
+
+def structured_results(device, start):
+    from gossamer._runtime import forks, launch
+
+    launch.forks_suffice = forks.forks_suffice
+    results = run(classifier(nn.BatchNorm1d(8), device=device), structured, 3, 3, getattr(gossamer, start))
+    return [*values_of(results).flatten(), *results.peers.norm, *results.peers.bytes_declared]
+
+
+@pytest.mark.long_except("simulate")
+@pytest.mark.parametrize("start", ["simulate", "launch"])
+def test_layers_buffers_silence_and_diagnostics_agree_with_the_cpu(start, fork_server):
+    expected = fork_server.call(structured_results, "cpu", "simulate")
+    assert fork_server.call(structured_results, "cuda", start) == pytest.approx(expected, abs=1e-4)
 
 
 def operations(peers, steps):

@@ -15,6 +15,7 @@ GRAPHS = {
     "random": "random-matching",
     "complete": "complete",
 }
+WAYS = {"lockstep": {}, "engine": {"network": {"in_order": False}}, "launch": {"start": gossamer.launch}}
 
 
 def optima(peers):

@@ -67,6 +67,14 @@ class Part:
         size = math.prod(self.value.shape[1:]) * self.value.element_size()
         return numpy.full(len(self.value), size, dtype=numpy.int64)
 
+    def to_wire(self) -> Tensor:
+        """Returns what the first peer sends, on the CPU."""
+        return self.compressed.first_payload() if self.compressed else self.value[0].cpu()
+
+    def from_wire(self, data: Tensor) -> Tensor:
+        """Takes another peer's ``to_wire()``."""
+        return self.compressed.decode(data) if self.compressed else data
+
 
 class Codec:
     """Encodes in float32. A vector of the model's size consists of the model's tensors."""

@@ -11,8 +11,9 @@ import torch
 from torch import Tensor
 
 from ..._training.gossip import Gossip
-from .codec import Part
+from .bypass import Bypass
 from .links import AllReduce, Ranks, edges_of_picks
+from .message import Delivery, Message
 from .recorder import Record
 from .report import Measured
 
@@ -22,8 +23,10 @@ Item = TypeVar("Item")
 class GossipLinks:
     """Implements ``Links``. The model of ``gossip`` is only a placeholder."""
 
-    def __init__(self, gossip: Gossip, device: torch.device, sink: Callable[[Measured], None]) -> None:
-        self._gossip, self._device, self._sink = gossip, device, sink
+    def __init__(
+        self, gossip: Gossip, bypass: Bypass, device: torch.device, sink: Callable[[Measured], None]
+    ) -> None:
+        self._gossip, self._bypass, self._device, self._sink = gossip, bypass, device, sink
         self._rank, self._peers = gossip.rank, gossip.world_size
         self._paused_s = gossip.time()
         self._waited_s = 0.0
@@ -31,18 +34,23 @@ class GossipLinks:
     def computed(self) -> None:
         self._gossip.skip_step()  # on the engine, this takes the network's compute time
 
-    def deliver(self, parts: Sequence[Part], senders: Ranks, receivers: Ranks) -> tuple[list[Tensor], Tensor]:
+    def deliver(self, message: Message, senders: Ranks, receivers: Ranks) -> Delivery:
         targets, sources = receivers[senders == self._rank], senders[receivers == self._rank]
-        received = self._exchange([_to_wire(part) for part in parts], targets.tolist(), sources.tolist())
+        is_silent = message.silent is not None and bool(message.silent[0])
+        send = self._send_values if message.declared is None else self._send_declared
+        received = send(message, is_silent, targets.tolist(), sources.tolist())
         tables = []
-        for index, part in enumerate(parts):
-            theirs = [message[index] for message in received.values()]
-            if part.compressed:
-                theirs = [part.compressed.decode(payload) for payload in theirs]
-            tables.append(torch.stack([part.value[0], *(value.to(part.value) for value in theirs)]))
+        for index, part in enumerate(message.parts):
+            own = part.value[0]  # also holds the place of a silent peer's value
+            tables.append(
+                torch.stack([own, *(each[index].to(own) if each else own for each in received.values())])
+            )
         rows = numpy.zeros(self._peers, dtype=numpy.int64)
         rows[list(received)] = range(1, len(received) + 1)
-        return tables, torch.from_numpy(rows).to(self._device)
+        silent = numpy.array([is_silent, *(not each for each in received.values())])
+        return Delivery(
+            tables, torch.from_numpy(rows).to(self._device), None if message.silent is None else silent
+        )
 
     def request(self, picks: Ranks) -> tuple[Ranks, Ranks]:
         """Every peer hears all picks, because it must also learn that nobody has picked it."""
@@ -102,14 +110,29 @@ class GossipLinks:
         with self.paused():
             self._sink(Measured(self._rank, record, costs))
 
+    def _send_values(
+        self, message: Message, is_silent: bool, targets: list[int], sources: list[int]
+    ) -> dict[int, list[Tensor]]:
+        """Returns the values of each source, of which a silent one has none. So does the next method."""
+        parts = message.parts
+        wire = [] if is_silent else [part.to_wire() for part in parts]
+        return {
+            source: [part.from_wire(value) for part, value in zip(parts, values, strict=False)]
+            for source, values in self._exchange(wire, targets, sources).items()
+        }
+
+    def _send_declared(
+        self, message: Message, is_silent: bool, targets: list[int], sources: list[int]
+    ) -> dict[int, list[Tensor]]:
+        with self.paused():
+            self._bypass.put([part.value[0] for part in message.parts], [] if is_silent else targets)
+        filler = [] if is_silent else [torch.zeros(int(message.sizes[0]), dtype=torch.uint8, device="cpu")]
+        received = self._exchange(filler, targets, sources)
+        with self.paused():
+            return {source: self._bypass.take(source) if each else [] for source, each in received.items()}
+
     def _exchange(self, message: list[Item], targets: list[int], sources: list[int]) -> dict[int, list[Item]]:
         start = self._gossip.time()
         received = self._gossip.exchange(message, targets, sources)
         self._waited_s += self._gossip.time() - start
         return received
-
-
-def _to_wire(part: Part) -> Tensor:
-    if part.compressed:
-        return part.compressed.first_payload()
-    return part.value[0].cpu()

@@ -10,7 +10,7 @@ import numpy
 from numpy.typing import NDArray
 from torch import Tensor
 
-from .codec import Part
+from .message import Delivery, Message
 
 if TYPE_CHECKING:
     from .recorder import Record
@@ -24,12 +24,8 @@ class Links(Protocol):
     def computed(self) -> None:
         """The peers have each computed a gradient."""
 
-    def deliver(self, parts: Sequence[Part], senders: Ranks, receivers: Ranks) -> tuple[list[Tensor], Tensor]:
-        """Sends one message along each of the edges, which are those of all peers.
-
-        Returns a table for each part, and the row in them by rank. They have at least the values of the peers
-        of this process, and of their senders.
-        """
+    def deliver(self, message: Message, senders: Ranks, receivers: Ranks) -> Delivery:
+        """Sends the message along each of the edges, which are those of all peers."""
 
     def request(self, picks: Ranks) -> tuple[Ranks, Ranks]:
         """Takes the peers' picks, and returns the senders and receivers of ``edges_of_picks()``."""

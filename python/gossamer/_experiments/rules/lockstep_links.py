@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from ..._core import PeerCosts, RuleClock
-from .codec import Part
 from .links import AllReduce, Ranks, edges_of_picks
+from .message import Delivery, Message
 from .recorder import Record
 from .report import Report
 
@@ -38,10 +38,9 @@ class LockstepLinks:
     def computed(self) -> None:
         self._clock.compute()
 
-    def deliver(self, parts: Sequence[Part], senders: Ranks, receivers: Ranks) -> tuple[list[Tensor], Tensor]:
-        sizes = numpy.sum([part.sizes for part in parts], axis=0)
-        self._clock.exchange(senders, receivers, sizes[senders])
-        return [part.value for part in parts], self._rows
+    def deliver(self, message: Message, senders: Ranks, receivers: Ranks) -> Delivery:
+        self._clock.exchange(senders, receivers, message.sizes[senders])
+        return Delivery([part.value for part in message.parts], self._rows, message.silent)
 
     def request(self, picks: Ranks) -> tuple[Ranks, Ranks]:
         senders, receivers = edges_of_picks(picks)

@@ -79,6 +79,13 @@ class Payloads(TorchFunctionMode):
         self.send_densely(method, dense)
         return found
 
+    def send_declared(self, values: list[Tensor]) -> None:
+        """Takes values whose size the rule has declared, which pays for the payloads that they come from."""
+        for value in _vectors(values):
+            if origin := self._origins.get(_memory(value)):
+                for payload in origin.payloads:
+                    payload.is_sent = True
+
     def send_densely(self, method: str, values: list[Tensor]) -> None:
         """Takes values that travel in full. Raises ConfigError if one only restates compressed values."""
         for value in _vectors(values):

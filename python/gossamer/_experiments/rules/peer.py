@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import copy
-from collections.abc import Callable, Collection, Iterator, Sequence
-from typing import Any, Literal, NamedTuple, get_args
+import numbers
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple, get_args
 
+import numpy
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_unflatten
@@ -14,14 +16,18 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 from ..._core import recorded_name
 from ..._runtime.errors import ConfigError
 from ..._runtime.peer import AVERAGED_PREFIX
-from ..columns import COLUMNS, RECORDED
+from ..columns import COLUMNS, DECLARED, RECORDED
 from .codec import Compressed, Part
+from .diagnostics import pickle_functions
+from .layers import describe_value, join_layers, split_layers
+from .message import Fill, make_message
 from .payloads import Payloads
 from .signature import Rule
 from .stacked_peers import Batch, StackedPeers
 from .vectorize import PeerAxis, vectorize
 
-Value = Tensor | float
+Number = Tensor | float
+Value = Number | Mapping[str, Number]
 
 
 class Edges(NamedTuple):
@@ -53,8 +59,18 @@ class Peer:
     rule returns is in ``Results.values``.
 
     The rule runs under ``torch.vmap``, so all peers make the same calls, and cannot branch on the value of a
-    tensor. The methods that send take one or more values, which travel in one message, and return a tensor or
-    a tuple of them.
+    tensor. The methods that send take one or more values, which travel in one message, and return a result
+    for each. A value is a tensor, a number, or a dict of them, which gives a dict.
+
+    ``mix()``, ``neighbours()`` and ``fetch()`` also take these arguments. The first two may be tensors that
+    differ between the peers:
+
+    - ``bits`` declares the size of the whole message to one receiver, for values that the rule has compressed
+      itself. It is rounded up to bytes. The values arrive unchanged, and the results say ``declared``.
+    - ``silent`` says whether this peer sends only an empty notice, for which its receivers wait. It requires
+      a ``fill``.
+    - ``fill`` takes the place of a silent peer's values for all peers, including itself. It is a number, or
+      ``"own"`` for the receiver's own value.
 
     Attributes:
         world_size: The number of peers.
@@ -63,9 +79,10 @@ class Peer:
     def __init__(self, peers: StackedPeers, axis: PeerAxis, taken_names: Collection[str]) -> None:
         self.world_size: int = peers.plan.peers
         self._peers, self._axis, self._model = peers, axis, peers.task.model
-        self._taken_names = {*COLUMNS, *RECORDED, *taken_names}
+        self._taken_names = {*COLUMNS, *RECORDED, DECLARED, *taken_names}
         self._payloads = Payloads()
         self._has_begun = False
+        self._buffers: dict[str, Tensor] | None = None  # the rule's copies, if it has asked for them
 
     @property
     def rank(self) -> Tensor:
@@ -95,6 +112,38 @@ class Peer:
 
         return Edges(*self._axis.across(describe))
 
+    @property
+    def buffers(self) -> dict[str, Tensor]:
+        """This peer's floating-point buffers by name, such as BatchNorm's statistics.
+
+        Change the dict or its tensors, or assign to it, as in ``peer.buffers = peer.mix(peer.buffers)``. A
+        ``gradient()`` that updates the buffers makes a new dict, and leaves the old one as it was. The
+        vectors of spectral norm are left out, because a mean of them is wrong.
+        """
+        if self._buffers is None:
+            stacked = self._float_buffers()
+            copies = self._axis.across(lambda: [value.clone() for value in stacked.values()])
+            self._buffers = dict(zip(stacked, copies, strict=True))
+        return self._buffers
+
+    @buffers.setter
+    def buffers(self, values: Mapping[str, Tensor]) -> None:
+        if not isinstance(values, Mapping):
+            raise ConfigError(f"peer.buffers must be a dict of tensors by name, got {describe_value(values)}")
+        self._buffers = self.buffers | dict(values)
+
+    def layers(self, vector: Tensor) -> dict[str, Tensor]:
+        """Returns views of a vector of the model's size, with the names and shapes of the parameters.
+
+        The vector may have any dtype, and leading dimensions such as the rows of ``neighbours()``. Frozen
+        parameters are not in it, and a tied one has its first name.
+        """
+        return split_layers(self._model, vector)
+
+    def join(self, layers: Mapping[str, Tensor] | Iterable[Tensor]) -> Tensor:
+        """Returns a new vector. Takes a dict like that of ``layers()``, or its tensors in their order."""
+        return join_layers(self._model, layers)
+
     def steps(self) -> Iterator[int]:
         """Yields the index of each step of ``trainer.steps`` or ``trainer.epochs``.
 
@@ -105,19 +154,25 @@ class Peer:
         self._has_begun = True
         for step in range(self._peers.task.steps):
             if step > 0:
-                self._call(lambda: self._peers.end_step(is_last=False))
+                self._end_step(is_last=False)
             yield step
 
-    def gradient(self, x: Tensor, batch: Batch = "next") -> Tensor:
+    def gradient(self, x: Tensor, batch: Batch = "next", *, update_buffers: bool = True) -> Tensor:
         """Returns the gradient of this peer's training loss. Each call takes the network's ``compute`` time.
 
         Args:
             x: Any weights.
             batch: ``"next"`` draws a batch, ``"same"`` repeats the last one that was drawn, and ``"all"``
                 takes all of the peer's samples.
+            update_buffers: Whether to keep what the pass does to the buffers. The gradient is the same.
         """
         self._check_weights("gradient", x, batch)
-        return self._axis.across(lambda weights: [self._peers.gradients(weights, batch)], x)[0]
+        if not isinstance(update_buffers, bool):
+            raise ConfigError(f"update_buffers must be True or False, got a {type(update_buffers).__name__}")
+        self._store_buffers()
+        if update_buffers:
+            self._buffers = None
+        return self._axis.across(lambda each: [self._peers.gradients(each, batch, update_buffers)], x)[0]
 
     def loss(self, x: Tensor, batch: Batch = "all") -> Tensor:
         """Returns this peer's training loss. It changes no buffer, and takes no virtual time.
@@ -127,58 +182,62 @@ class Peer:
             batch: As in ``gradient()``.
         """
         self._check_weights("loss", x, batch, may_be_several=True)
+        self._store_buffers()
         return self._axis.across(lambda weights: [self._peers.losses(weights, batch)], x)[0]
 
-    def mix(self, *values: Value) -> Any:
+    def mix(
+        self,
+        *values: Value,
+        bits: Number | None = None,
+        silent: Tensor | bool | None = None,
+        fill: Fill | None = None,
+    ) -> Any:
         """Sends the values over the step's graph. Returns the sum of ``W[rank, j] * value_j`` for each."""
-        return self._send("mix", self._peers.mix, self._to_floats("mix", values))
+        tensors = self._to_floats("mix", values)
+        return _arrange(values, self._send("mix", self._peers.mix, tensors, bits, silent, fill))
 
-    def neighbours(self, *values: Value, fill: float | Literal["own"] | None = None) -> Any:
+    def neighbours(
+        self,
+        *values: Value,
+        bits: Number | None = None,
+        silent: Tensor | bool | None = None,
+        fill: Fill | None = None,
+    ) -> Any:
         """Sends the values over the step's graph, and returns those of the neighbours, with a row for each.
 
-        Args:
-            values: Tensors of any dtype.
-            fill: Required if some peers have fewer neighbours than others. Their remaining rows get this
-                number, or with ``"own"`` the peer's own value.
+        The values may have any dtype. If some peers have fewer neighbours than others, a ``fill`` is required
+        for their remaining rows.
         """
-        if not (fill is None or isinstance(fill, int | float) or (isinstance(fill, str) and fill == "own")):
-            raise ConfigError(f'fill must be a number or "own", got a {type(fill).__name__}')
         tensors = self._to_tensors("neighbours", values)
-        for tensor in tensors:
-            if isinstance(fill, int | float) and not _can_hold(tensor.dtype, fill):
-                raise ConfigError(
-                    f'a value of {tensor.dtype} cannot have the `fill` {fill}; use another one, or "own"'
-                )
+        return _arrange(values, self._send("neighbours", self._peers.neighbours, tensors, bits, silent, fill))
 
-        def gather(parts: Sequence[Part]) -> list[Tensor]:
-            if fill is None and not self._peers.graph.is_regular:
-                raise ConfigError(
-                    "some peers have fewer neighbours than others; pass peer.neighbours() a `fill` for their "
-                    'remaining rows, such as math.nan or "own", to which peer.edges gives the weight 0'
-                )
-            return self._peers.neighbours(parts, None if isinstance(fill, str) else fill)
+    def fetch(
+        self,
+        *values: Value,
+        ranks: Tensor | Sequence[Tensor | int] | int,
+        bits: Number | None = None,
+        silent: Tensor | bool | None = None,
+        fill: Fill | None = None,
+    ) -> Any:
+        """Gives the values to the peers that pick this one, and returns those of its own picks.
 
-        return self._send("neighbours", gather, tensors)
-
-    def fetch(self, *values: Value, ranks: Tensor | Sequence[Tensor | int] | int) -> Any:
-        """Returns the values of the peers that this one picks, whatever the graph.
-
-        Each pick costs a request and a reply. Picking the same peer again, or this one, costs nothing.
-
-        Args:
-            values: What this peer gives to those that pick it.
-            ranks: Integers of any shape, with which the shape of each result begins.
+        The picks are ``ranks``, whatever the graph: integers of any shape, with which the shape of each
+        result begins. Each costs a request and a reply. Picking the same peer again, or this one, costs
+        nothing.
         """
         picks = _stack_ranks(ranks, self._model.device)
         if picks.is_floating_point() or picks.dtype == torch.bool:
             raise ConfigError(f"the ranks of peer.fetch() must be integers, got {picks.dtype}")
-        return self._send("fetch", self._peers.fetch, self._to_tensors("fetch", values), picks.long())
+        tensors = self._to_tensors("fetch", values)
+        results = self._send("fetch", self._peers.fetch, tensors, bits, silent, fill, picks.long())
+        return _arrange(values, results)
 
     def average(self, *values: Value) -> Any:
         """Returns the means over all peers, at the cost of an uncompressed all-reduce."""
         tensors = self._to_floats("average", values)
         self._payloads.send_densely("average", tensors)
-        return _one_or_all(self._axis.across(lambda *stacked: self._peers.average(stacked), *tensors))
+        means = self._axis.across(lambda *stacked: self._peers.average(stacked), *tensors) if tensors else ()
+        return _arrange(values, means)
 
     def compress(self, value: Tensor) -> Tensor:
         """Returns what the value decodes to, after the codec of the setting ``compression`` has encoded it.
@@ -189,6 +248,8 @@ class Peer:
         comes from is ever sent. Codecs work in float32, and treat a vector of the model's size as its
         tensors.
         """
+        if isinstance(value, Mapping):
+            raise ConfigError("peer.compress() takes one tensor; call it for each value of the dict")
         (tensor,) = self._to_floats("compress", [value])
         if not self._peers.plan.has_codec:
             return tensor.clone()
@@ -202,7 +263,7 @@ class Peer:
         self._payloads.add(result, encoded[0])
         return result
 
-    def report(self, x: Tensor, /, *, excluded: Tensor | bool = False, **metrics: Value) -> None:
+    def report(self, x: Tensor, /, *, excluded: Tensor | bool = False, **metrics: Number) -> None:
         """Says what this peer's model is now. Call it in every step, and after any later change.
 
         Args:
@@ -213,12 +274,9 @@ class Peer:
         """
         self._check_weights("report", x)
         scalars = dict(zip(metrics, map(self._to_tensor, metrics.values()), strict=True))
-        mask = torch.as_tensor(excluded, device=self._model.device)
-        if mask.dtype != torch.bool or mask.ndim != 0:
-            raise ConfigError("`excluded` must be one bool, such as peer.rank < 2")
+        mask = self._to_flag("excluded", excluded)
+        self._check_names(scalars)
         for name, value in scalars.items():
-            if name in self._taken_names or name.startswith(AVERAGED_PREFIX) or recorded_name(name) != name:
-                raise ConfigError(f"the results already have a column `{name}`; give the metric another name")
             if value.ndim != 0:
                 raise ConfigError(
                     f"the metric `{name}` must be a scalar, but has the shape {tuple(value.shape)}; a rule "
@@ -230,12 +288,68 @@ class Peer:
 
         self._call(take, x, mask, *scalars.values())
 
+    def diagnose(self, /, *values: Number, **functions: Callable[..., Any]) -> None:
+        """Records measurements of all peers together. They take no time or traffic, and the rule sees none.
+
+        For example::
+
+            peer.diagnose(x, gradient_norm=lambda peers, x: peers.gradients(x.mean(0)).mean(0).norm())
+
+        Each function is called as ``function(peers, *values)``, in the steps in which ``report()`` would keep
+        a metric. It returns a number, or one for each peer. It runs outside of the rule and of
+        ``torch.vmap``, on a copy of itself and its closure, so it cannot use the rule's tensors or ``peer``.
+
+        ``peers.gradients(w)`` and ``peers.losses(w)`` have a row for each peer, computed on all of its
+        training samples with its buffers. ``w`` is one vector, or has a row for each peer. ``peers.samples``
+        has the numbers of those samples.
+
+        Args:
+            values: The functions get copies with a row for each peer, including the excluded ones.
+            **functions: By the name of their column in the results.
+        """
+        self._check_names(functions)
+        pickled, tensors = pickle_functions(functions), map(self._to_tensor, values)
+        self._store_buffers()
+        self._call(lambda *stacked: self._peers.recorder.diagnose(pickled, stacked), *tensors)
+
+    def _end_step(self, is_last: bool) -> None:
+        self._store_buffers()
+        self._call(lambda: self._peers.end_step(is_last))
+
+    def _float_buffers(self) -> dict[str, Tensor]:
+        return {
+            name: value
+            for name, value in self._peers.task.buffers.items()
+            if value.is_floating_point() and name not in self._model.singular_vectors
+        }
+
+    def _store_buffers(self) -> None:
+        """Gives the task what the rule has made of its copies. Call it before the task uses the buffers."""
+        copies = self._buffers
+        if not copies:
+            return
+        targets = self._float_buffers()
+        for name, value in copies.items():
+            if name not in targets:
+                raise ConfigError(f"the model has no floating-point buffer `{name}`; see list(peer.buffers)")
+            if not isinstance(value, Tensor) or value.shape != targets[name].shape[1:]:
+                raise ConfigError(
+                    f"the buffer {name} needs a tensor of the shape {tuple(targets[name].shape[1:])}, but "
+                    f"got {describe_value(value)}"
+                )
+
+        def store(*stacked: Tensor) -> None:
+            for name, value in zip(copies, stacked, strict=True):
+                targets[name].copy_(value)
+
+        self._call(store, *copies.values())
+
     def _finish(self, returned: Any) -> list[Any]:
         """Ends the last step. Returns what the rule has returned for each peer, with tensors on the CPU."""
         if not self._has_begun:
             raise ConfigError("the rule has taken no step; write its loop as `for step in peer.steps():`")
         self._peers.totals.payload_warning = self._payloads.final_warning()
-        self._call(lambda: self._peers.end_step(is_last=True))
+        self._end_step(is_last=True)
         leaves, structure = tree_flatten(returned)
         by_peer: list[Any] = []
 
@@ -257,17 +371,47 @@ class Peer:
         self._axis.across(call, *values)
 
     def _send(
-        self, method: str, send: Callable[..., list[Tensor]], values: list[Tensor], *arguments: Tensor
-    ) -> Any:
-        """Calls ``send`` with the parts of the message, and the stacked ``arguments``."""
-        packed = self._payloads.send(method, values)
+        self,
+        method: str,
+        send: Callable[..., list[Tensor]],
+        values: list[Tensor],
+        bits: Number | None,
+        silent: Tensor | bool | None,
+        fill: Fill | None,
+        *arguments: Tensor,
+    ) -> Sequence[Tensor]:
+        """Calls ``send`` with the message, the ``fill`` and the stacked ``arguments``."""
+        _check_fill(method, fill, values, may_be_silent=silent is not None)
+        options = {}
+        if silent is not None:
+            options["silent"] = self._to_flag("silent", silent)
+        if bits is None:
+            packed = self._payloads.send(method, values)
+        else:
+            options["bits"], packed = _to_bits(bits), [None] * len(values)
+            self._payloads.send_declared(values)
 
         def send_stacked(*stacked: Tensor) -> list[Tensor]:
-            return send(list(map(Part, stacked, packed)), *stacked[len(values) :])
+            rest = iter(stacked)
+            parts = [Part(next(rest), compressed) for compressed in packed]
+            given = {name: next(rest) for name in options}
+            return send(make_message(parts, given.get("bits"), given.get("silent")), fill, *rest)
 
-        return _one_or_all(self._axis.across(send_stacked, *values, *arguments))
+        return self._axis.across(send_stacked, *values, *options.values(), *arguments) if values else ()
 
-    def _to_tensor(self, value: Value) -> Tensor:
+    def _to_flag(self, name: str, value: Tensor | bool) -> Tensor:
+        is_convertible = isinstance(value, Tensor | bool | numpy.bool_ | numpy.ndarray)
+        flag = torch.as_tensor(value, device=self._model.device) if is_convertible else None
+        if flag is None or flag.dtype != torch.bool or flag.ndim != 0:
+            raise ConfigError(f"`{name}` must be one bool, such as peer.rank < 2")
+        return flag
+
+    def _check_names(self, metrics: Iterable[str]) -> None:
+        for name in metrics:
+            if name in self._taken_names or name.startswith(AVERAGED_PREFIX) or recorded_name(name) != name:
+                raise ConfigError(f"the results already have a column `{name}`; give the metric another name")
+
+    def _to_tensor(self, value: Number) -> Tensor:
         if isinstance(value, Tensor):
             return value.to(self._model.device)
         if not isinstance(value, int | float):
@@ -280,7 +424,8 @@ class Peer:
     def _to_tensors(self, method: str, values: Sequence[Value]) -> list[Tensor]:
         if not values:
             raise ConfigError(f"peer.{method}() needs a value to send")
-        return list(map(self._to_tensor, values))
+        groups = (value.values() if isinstance(value, Mapping) else [value] for value in values)
+        return [self._to_tensor(each) for group in groups for each in group]
 
     def _to_floats(self, method: str, values: Sequence[Value]) -> list[Tensor]:
         tensors = self._to_tensors(method, values)
@@ -304,6 +449,31 @@ class Peer:
             f"peer.{method}() needs weights like the rule's argument, with the shape ({model.size},) and "
             f"{model.dtype} on {model.device}, but got {found}"
         )
+
+
+def _to_bits(bits: Any) -> Tensor:
+    if isinstance(bits, numbers.Real):
+        return torch.tensor(float(bits), dtype=torch.float64, device="cpu")
+    if not isinstance(bits, Tensor) or bits.ndim != 0:
+        raise ConfigError(
+            f"`bits` must be one number, but got {describe_value(bits)}; add up the bits of the whole message"
+        )
+    return bits
+
+
+def _check_fill(method: str, fill: Any, values: list[Tensor], may_be_silent: bool) -> None:
+    if fill is None and may_be_silent:
+        raise ConfigError(
+            f"peer.{method}() needs a `fill`, which takes the place of a silent peer's values; pass 0 if "
+            'they are changes, "own" for the receiver\'s own value, or another number such as math.nan'
+        )
+    if not (fill is None or isinstance(fill, int | float) or (isinstance(fill, str) and fill == "own")):
+        raise ConfigError(f'fill must be a number or "own", got a {type(fill).__name__}')
+    for value in values:
+        if isinstance(fill, int | float) and not _can_hold(value.dtype, fill):
+            raise ConfigError(
+                f'a value of {value.dtype} cannot have the `fill` {fill}; use another one, or "own"'
+            )
 
 
 def _can_hold(dtype: torch.dtype, number: float) -> bool:
@@ -334,11 +504,16 @@ def _copy_shared(value: Any) -> Any:
         ) from error
 
 
-def _one_or_all(results: tuple[Tensor, ...]) -> Any:
+def _arrange(values: Sequence[Value], tensors: Sequence[Tensor]) -> Any:
+    """Returns the results of a call that has sent ``values``, given one for each of their tensors."""
+    rest = iter(tensors)
+    results = tuple(
+        {name: next(rest) for name in value} if isinstance(value, Mapping) else next(rest) for value in values
+    )
     return results[0] if len(results) == 1 else results
 
 
-def run_rule(rule: Rule, peers: StackedPeers, ranks: range, metrics: Collection[str]) -> list[Any]:
+def run_rule(rule: Rule, peers: StackedPeers, metrics: Collection[str]) -> list[Any]:
     """Returns the rule's value for each peer. ``metrics`` are the names of the task's own ones."""
     values: list[Any] = []
 
@@ -348,8 +523,7 @@ def run_rule(rule: Rule, peers: StackedPeers, ranks: range, metrics: Collection[
             returned = rule(peer, x)
         values.extend(peer._finish(returned))
 
-    start = peers.task.model.initial_weights()
-    weights = start.repeat(len(ranks), 1)
+    weights = peers.task.model.initial_weights().repeat(len(peers.ranks), 1)
     peers.begin(weights)
-    vectorize(run, torch.arange(ranks.start, ranks.stop, device=start.device), weights)
+    vectorize(run, peers.ranks, weights)
     return values

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import numpy
@@ -14,6 +14,8 @@ from torch import Tensor
 
 from ..._core import ErrorCode, RulePlan
 from ..._runtime.errors import ConfigError, Error, from_core
+from ..columns import DECLARED
+from .diagnostics import Order
 
 if TYPE_CHECKING:
     from ..task_stacked import StackedTask
@@ -51,6 +53,7 @@ class Record:
         values: The evaluation of the local models, if any, and the rule's metrics.
         models: Only if their average is to be evaluated.
         ending: Only in the last record.
+        orders: The diagnostics that the report is to add to the ``values``.
     """
 
     step: int
@@ -63,6 +66,7 @@ class Record:
     values: dict[str, Floats]
     models: Models | None
     ending: Ending | None
+    orders: list[Order] = dataclasses.field(default_factory=list)
 
 
 class Recorder:
@@ -79,7 +83,9 @@ class Recorder:
         self._excluded = numpy.zeros(len(ranks), dtype=bool)
         self._has_reported = False
         self._metrics: dict[str, Tensor] = {}
+        self._orders: list[Order] = []
         self._previous_metrics: set[str] = set()
+        self._declared_bytes: Floats | None = None
         self._last_record_step = 0
         self._losses: list[Floats] = []
         self._samples = numpy.zeros(len(ranks))
@@ -98,7 +104,12 @@ class Recorder:
     def take_start(self) -> Record | None:
         """Returns the record of step 0 once. Call it after the first step, whose report says who counts."""
         start, self._start = self._start, None
+        if start and self._declared_bytes is not None:
+            start.values[DECLARED] = numpy.zeros(len(self._ranks))
         return start and dataclasses.replace(start, excluded=self._excluded)
+
+    def add_declared_bytes(self, sent: Floats) -> None:
+        self._declared_bytes = sent if self._declared_bytes is None else self._declared_bytes + sent
 
     def add_losses(self, losses: Tensor, samples: Floats, step: int) -> None:
         """Takes the losses of a gradient. Raises Error if training has diverged."""
@@ -114,6 +125,9 @@ class Recorder:
         self._metrics |= {name: value.clone() for name, value in metrics.items()}
         self._has_reported = True
 
+    def diagnose(self, functions: dict[str, bytes], values: Sequence[Tensor]) -> None:
+        self._orders.append(Order(functions, [value.clone() for value in values], self._task.copy_buffers()))
+
     def end_step(self, step: int, round: int, ending: Ending | None) -> Record | None:
         """Returns the record of the step with this number from 1, if it has one."""
         if not self._has_reported:
@@ -122,15 +136,22 @@ class Recorder:
                 "of peer.steps()"
             )
         metrics, self._metrics, self._has_reported = self._metrics, {}, False
+        orders, self._orders = self._orders, []
+        diagnostics = {name for order in orders for name in order.functions}
+        if twice := diagnostics & metrics.keys():
+            raise ConfigError(f"`{min(twice)}` is both a metric and a diagnostic; give one another name")
         # A metric that the rule computes only now and then would otherwise miss most records.
-        has_new_metrics = not self._previous_metrics.issuperset(metrics)
-        self._previous_metrics = set(metrics)
+        names = diagnostics | metrics.keys()
+        has_new_metrics = not self._previous_metrics.issuperset(names)
+        self._previous_metrics = names
         if not (ending or has_new_metrics or self._plan.is_record_due(step)):
             return None
 
         sketches = self._sketch(step)
         self._require_finite(sketches, "the model", step)
         values = {name: value.cpu().double().numpy() for name, value in metrics.items()}
+        if self._declared_bytes is not None:
+            values[DECLARED] = self._declared_bytes
         epochs = (each / self._task.steps_per_epoch for each in (step, self._last_record_step))
         models = None
         if ending or self._plan.is_evaluation_due(*epochs):
@@ -141,13 +162,14 @@ class Recorder:
         samples = self._samples
         self._last_record_step, self._losses, self._samples = step, [], numpy.zeros_like(samples)
         rate = self._task.learning_rate(step)
-        return Record(step, round, rate, losses, samples, sketches, self._excluded, values, models, ending)
+        return Record(
+            step, round, rate, losses, samples, sketches, self._excluded, values, models, ending, orders
+        )
 
     def _models(self, is_final: bool) -> Models | None:
         if not (is_final or self._shares_models):
             return None
-        buffers = {name: value.clone() for name, value in self._task.buffers.items()}
-        return Models(self._weights if is_final else self._weights.clone(), buffers)
+        return Models(self._weights if is_final else self._weights.clone(), self._task.copy_buffers())
 
     def _evaluate(self, is_final: bool) -> dict[str, Floats]:
         rows = self._task.evaluate(self._weights, is_final)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import collections
 import dataclasses
 import warnings
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,7 @@ from ..._core import PeerCosts, RulePlan, RuleRecord, RuleReport
 from ..._runtime.errors import ConfigError
 from ..._runtime.peer import AVERAGED_PREFIX
 from ..._state.averaged_model import average_stacked
+from .diagnostics import join_orders
 from .recorder import Ending, Models, Record
 
 if TYPE_CHECKING:
@@ -54,10 +55,12 @@ class Report:
     def add(self, record: Record, costs: Sequence[PeerCosts]) -> None:
         """Takes a record of all peers. The last one completes the directory."""
         values = {name: column.tolist() for name, column in record.values.items()}
+        for order in record.orders:
+            values |= order.carry_out(self._task)
         if record.models is None:
             self._write(record, costs, values)
             return
-        average = _average(record.models, record.excluded)
+        average = _average(record.models, record.excluded, self._task.model.singular_vectors)
         evaluation = self._task.evaluate_combined(average.weights, average.buffers)
         if record.ending is None:
             averaged = {AVERAGED_PREFIX + name: [value] * len(costs) for name, value in evaluation.items()}
@@ -103,12 +106,13 @@ class Report:
 
     def _save(self, rank: int | None, model: Models) -> None:
         state = self._task.model.state_dict(model.weights, model.buffers)
-        tensors = {name: value.to("cpu", copy=True).contiguous() for name, value in state.items()}
         metadata = {"algorithm": self._name, "run": self._name}
-        safetensors.torch.save_file(tensors, self._directory / RuleReport.model_file(rank), metadata)
+        safetensors.torch.save_file(state, self._directory / RuleReport.model_file(rank), metadata)
 
 
-def _average(models: Models, excluded: numpy.typing.NDArray[numpy.bool_]) -> Models:
+def _average(
+    models: Models, excluded: numpy.typing.NDArray[numpy.bool_], singular_vectors: Container[str]
+) -> Models:
     """Returns one model, without the peers' axis."""
     if excluded.all():
         raise ConfigError("the rule has excluded all peers from the results; at least one must count")
@@ -117,7 +121,9 @@ def _average(models: Models, excluded: numpy.typing.NDArray[numpy.bool_]) -> Mod
     def rows(values: Tensor) -> Tensor:
         return values[counted] if excluded.any() else values
 
-    buffers = {name: average_stacked(rows(each)) for name, each in models.buffers.items()}
+    buffers = {
+        name: average_stacked(rows(each), name in singular_vectors) for name, each in models.buffers.items()
+    }
     return Models(rows(models.weights).mean(0), buffers)
 
 
@@ -138,4 +144,5 @@ def _join(records: list[Record]) -> Record:
             name: numpy.concatenate([record.values[name] for record in records]) for name in first.values
         },
         models=models,
+        orders=[join_orders(each) for each in zip(*(record.orders for record in records), strict=True)],
     )

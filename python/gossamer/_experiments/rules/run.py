@@ -27,6 +27,7 @@ from ..task_run import check_task_settings
 from ..task_stacked import StackedTask, open_stacked
 from ..task_topology import with_graph
 from ..variables import config_variables
+from .bypass import Bypass
 from .gossip_links import GossipLinks
 from .links import Links
 from .lockstep_links import LockstepLinks
@@ -103,16 +104,20 @@ class RuleRun:
         with (
             open_stacked(self._task, config, range(self._run.peers)) as task,
             self._open_report(task, config, directory, _SIMULATED, _SIMULATED) as report,
+            tempfile.TemporaryDirectory() as bypass,
         ):
             # Unlike an object, a closure is not copied for each peer.
-            return self._run_each(simulate, directory, lambda: self._run_peer(config, report.add_measured))
+            return self._run_each(
+                simulate, directory, lambda: self._run_peer(config, Path(bypass), report.add_measured)
+            )
 
     def launch(self, config: TaskConfig, launch: Start, directory: Path) -> dict[int, Any]:
         """Each process leaves its records in files, from which this one makes the report afterwards."""
         with tempfile.TemporaryDirectory() as scratch:
-            spool, carrier_out = Path(scratch, "records"), Path(scratch, "out")
+            spool, bypass, carrier_out = (Path(scratch, name) for name in ("records", "bypass", "out"))
             spool.mkdir()
-            train = functools.partial(self._run_launched_peer, directory, spool)
+            bypass.mkdir()
+            train = functools.partial(self._run_launched_peer, directory, bypass, spool)
             try:
                 return self._run_each(functools.partial(launch, out=carrier_out), directory, train)
             finally:
@@ -139,12 +144,12 @@ class RuleRun:
             raise
         return dict(enumerate(results.values))
 
-    def _run_launched_peer(self, directory: Path, spool: Path) -> Any:
+    def _run_launched_peer(self, directory: Path, bypass: Path, spool: Path) -> Any:
         """A config cannot be pickled, which a new interpreter would need."""
         config = TaskConfig.load(str(directory / _CONFIG_FILE), [], self._run.peers, False, checks=False)
-        return self._run_peer(config, functools.partial(_append, spool))
+        return self._run_peer(config, bypass, functools.partial(_append, spool))
 
-    def _run_peer(self, config: TaskConfig, sink: Callable[[Measured], None]) -> Any:
+    def _run_peer(self, config: TaskConfig, bypass: Path, sink: Callable[[Measured], None]) -> Any:
         rank = int(os.environ["RANK"])
         ranks = range(rank, rank + 1)
         with open_stacked(self._task, config, ranks) as task:
@@ -153,11 +158,12 @@ class RuleRun:
                 [torch.zeros(task.model.size, dtype=torch.float32, device="cpu")]
             )
             with join(placeholder, node_group=False) as gossip:
-                return self._train(task, config, ranks, GossipLinks(gossip, task.model.device, sink))[0]
+                links = GossipLinks(gossip, Bypass(bypass, rank), task.model.device, sink)
+                return self._train(task, config, ranks, links)[0]
 
     def _train(self, task: StackedTask, config: TaskConfig, ranks: range, links: Links) -> list[Any]:
         peers = StackedPeers(self._rule, task, config, ranks, links, shares_models=self._simulated)
-        return run_rule(self._rule, peers, ranks, self._task.metrics or ())
+        return run_rule(self._rule, peers, self._task.metrics or ())
 
     @contextlib.contextmanager
     def _open_report(

@@ -15,10 +15,11 @@ from ..._runtime.errors import ConfigError
 from ..task_slices import seed_generator
 from ..task_stacked import StackedTask
 from ..task_state import SharedState
-from .codec import Codec, Compressed, Part
+from .codec import Codec, Compressed
 from .device import KernelDevice
 from .graph import Graph, graph_schedule
-from .links import Links
+from .links import Links, Ranks
+from .message import Delivery, Fill, Message
 from .recorder import Ending, Recorder
 from .signature import Rule
 from .vectorize import SHARED_RANDOM_NUMBERS
@@ -30,6 +31,7 @@ class StackedPeers:
     """All tensors are stacked. ``rule`` is only watched for state that the peers would share.
 
     Attributes:
+        ranks: Those of the peers, on the model's device.
         step: The index of the current step. What precedes the first step or follows the last belongs to it.
         totals: Becomes the ``ending`` of the last record.
     """
@@ -44,6 +46,7 @@ class StackedPeers:
         shares_models: bool,
     ) -> None:
         self.task, self._ranks, self._links = task, ranks, links
+        self.ranks = torch.arange(ranks.start, ranks.stop, device=task.model.device)
         self.plan = RulePlan(config, task.steps)
         device = KernelDevice(task.model.device)
         self.recorder = Recorder(task, self.plan, device, ranks, shares_models)
@@ -68,9 +71,9 @@ class StackedPeers:
         with self._links.paused(), self._keeping_random_numbers():
             self.recorder.begin(weights)
 
-    def gradients(self, weights: Tensor, batch: Batch) -> Tensor:
+    def gradients(self, weights: Tensor, batch: Batch, update_buffers: bool) -> Tensor:
         with self._keeping_random_numbers():
-            losses, gradients = self.task.gradients(weights, self._draw(batch))
+            losses, gradients = self.task.gradients(weights, self._draw(batch), update_buffers)
         samples = self.task.shard_sizes if batch == "all" else self.task.samples_per_step
         self.recorder.add_losses(losses, numpy.array(samples, dtype=float), self.step + 1)
         self.totals.gradients += 1
@@ -87,22 +90,20 @@ class StackedPeers:
                 losses[:, position] = self.task.losses(models[:, position], index)
         return losses.view(weights.shape[:-1])
 
-    def mix(self, parts: Sequence[Part]) -> list[Tensor]:
-        tables, rows = self._send_over_graph(parts)
-        return [self.graph.mix(table, rows) for table in tables]
+    def mix(self, message: Message, fill: Fill | None) -> list[Tensor]:
+        return self._send_over_graph(message).mix(self.graph, self.ranks, fill)
 
-    def neighbours(self, parts: Sequence[Part], fill: float | None) -> list[Tensor]:
-        """Without ``fill``, the padding is the peer's own value."""
-        tables, rows = self._send_over_graph(parts)
+    def neighbours(self, message: Message, fill: Fill | None) -> list[Tensor]:
+        if fill is None and not self.graph.is_regular:
+            raise ConfigError(
+                "some peers have fewer neighbours than others; pass peer.neighbours() a `fill` for their "
+                'remaining rows, such as math.nan or "own", to which peer.edges gives the weight 0'
+            )
         ranks = self.graph.padded_terms[0]
-        results = [table[rows[ranks[:, 1:]]] for table in tables]
-        if fill is not None:
-            is_padding = ranks[:, 1:] == ranks[:, :1]
-            for result in results:
-                result.masked_fill_(is_padding.view(*is_padding.shape, *[1] * (result.ndim - 2)), fill)
-        return results
+        is_padding = None if self.graph.is_regular else ranks[:, 1:] == ranks[:, :1]
+        return self._send_over_graph(message).pick(ranks[:, 1:], self.ranks, fill, is_padding)
 
-    def fetch(self, parts: Sequence[Part], ranks: Tensor) -> list[Tensor]:
+    def fetch(self, message: Message, fill: Fill | None, ranks: Tensor) -> list[Tensor]:
         picks = ranks.cpu().flatten().view(len(ranks), ranks[0].numel()).numpy()
         is_invalid = (picks < 0) | (picks >= self.plan.peers)
         if is_invalid.any():
@@ -111,8 +112,7 @@ class StackedPeers:
                 f"peer {self._ranks[row]} fetches from rank {picks[row, column]}, but the ranks are 0 to "
                 f"{self.plan.peers - 1}; to fetch nothing in some place, use peer.rank"
             )
-        tables, rows = self._links.deliver(parts, *self._links.request(picks))
-        return [table[rows[ranks]] for table in tables]
+        return self._deliver(message, *self._links.request(picks)).pick(ranks, self.ranks, fill)
 
     def average(self, values: Sequence[Tensor]) -> list[Tensor]:
         return self._links.average(values)
@@ -142,9 +142,15 @@ class StackedPeers:
         self._batches += batch == "next"
         return self._batches - 1
 
-    def _send_over_graph(self, parts: Sequence[Part]) -> tuple[list[Tensor], Tensor]:
+    def _send_over_graph(self, message: Message) -> Delivery:
         self._has_used_graph = True
-        return self._links.deliver(parts, self.graph.senders, self.graph.receivers)
+        return self._deliver(message, self.graph.senders, self.graph.receivers)
+
+    def _deliver(self, message: Message, senders: Ranks, receivers: Ranks) -> Delivery:
+        if message.declared is not None:
+            copies = numpy.bincount(senders, minlength=self.plan.peers)[self._ranks.start : self._ranks.stop]
+            self.recorder.add_declared_bytes((copies * message.declared).astype(float))
+        return self._links.deliver(message, senders, receivers)
 
     def _keeping_random_numbers(self) -> contextlib.AbstractContextManager[None]:
         """The task seeds the generators for each pass, which must not affect the numbers of the rule."""

@@ -49,6 +49,7 @@ bool applies_to_rules(std::string_view key) {
 std::string_view remedy_for(std::string_view key) {
   if (is_within(key, "trainer.straggler") || key == "trainer.min_step_time")
     return "describe the peers' speeds in `network`";
+  if (key == "trainer.time") return "pass sweep() a `budget` of time";
   if (is_within(key, "checkpoint") || is_within(key, "membership") || is_within(key, "report") ||
       key == "synchronization.mode")
     return "pass a training function instead of the task";

@@ -50,7 +50,7 @@ def simulate_trainer(
     out: Path,
 ) -> Outcome:
     """Runs the built-in trainer. ``contents`` is a hash of the files in ``data``."""
-    config = TrialConfig.load(str(_write_config(text, out)), [("sweep", to_sets(data))], False, True)
+    config = TrialConfig.load(str(write_config(text, out)), [("sweep", to_sets(data))], False, True)
     if keep:
         out.mkdir()
         (out / "run.yaml").write_text(text)
@@ -81,7 +81,7 @@ def _summarize_peers(points: list[tuple[dict[str, float], dict[str, list[float]]
 
 def run_processes(text: str, data: Settings, words: list[str], out: Path) -> Outcome:
     executable = str(resources.files("gossamer") / "bin" / "gossamer")
-    command = [executable, "run", str(_write_config(text, out)), "--out", str(out), "--quiet"]
+    command = [executable, "run", str(write_config(text, out)), "--out", str(out), "--quiet"]
     for key, value in to_sets(data):
         command += ["--set", f"{key}={value}"]
     if words:
@@ -130,7 +130,7 @@ def run_task(
     out: Path,
 ) -> Outcome:
     """``start`` is ``simulate()`` or ``launch()``. Unless ``points`` is 0, it says how often to evaluate."""
-    file = _write_config(text, out)
+    file = write_config(text, out)
     if points:
         from ..task_data import describe_samples  # imports PyTorch
 
@@ -156,7 +156,7 @@ def to_sets(settings: Settings) -> list[tuple[str, str]]:
     ]
 
 
-def _write_config(text: str, out: Path) -> Path:
+def write_config(text: str, out: Path) -> Path:
     """Returns a file with the config of the trial that runs in this process."""
     file = out.with_name("config.yaml")
     file.write_text(text)

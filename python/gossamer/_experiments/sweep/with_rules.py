@@ -15,6 +15,7 @@ from ..simulate import simulate
 from ..task import Task
 from .fingerprint import named_files
 from .grid import PARAMETER, SIMULATOR_KEYS, Cell, Settings
+from .rule_budget import run_within, shortened
 from .runner import Outcome, Trial
 from .training import run_task
 from .workloads import Shortening, Workload, import_torch, label_of_trial, shorten
@@ -56,11 +57,6 @@ class WithRules(Workload):
         own, rule = self._for_algorithm(cell), _rule_of(cell)
         if rule is None:
             return self._others.rejection(own)
-        if self.options.budget.bytes or self.options.budget.seconds:
-            raise ConfigError(
-                "budgets of bytes or time need a built-in algorithm, whose traffic is known in advance; set "
-                "`steps`, and compare the runs at equal cost with a table's `at`"
-            )
         return super().rejection(own)
 
     def period(self, cell: Cell) -> int:
@@ -78,8 +74,10 @@ class WithRules(Workload):
             return self._others.trial(cell, shortening, probe)
         check_call(rule, cell.parameters())  # only now does the cell have all of its tuned values
         config, settings = self._config(cell, shortening), cell.settings()
+        budget = self.options.budget
         if shortening:
             shorten(config, shortening)
+            budget = shortened(budget, shortening)
         text = config.to_yaml()
         arguments = {key: settings[key] for key in SIMULATOR_KEYS if key in settings}
         arguments |= {"algorithm": rule, "params": cell.parameters()}
@@ -88,9 +86,13 @@ class WithRules(Workload):
         task_key, reuses_task = self._task_key
         # Different rules can have the same source, such as two lambdas on one line, but not the same label.
         names = [str(each) for each in cell.variants if each.settings.get("algorithm") is rule]
-        key, reuse = self._user_key(cell, shortening, task_key, text, arguments, names, files, points)
-        start = simulate if self.simulated else launch
-        work = functools.partial(run_task, start, self.task, text, config.peers, arguments, points)
+        inputs = task_key, text, arguments, names, files, points, repr(budget)
+        key, reuse = self._user_key(cell, shortening, *inputs)
+        if budget.bytes or budget.seconds:
+            run = functools.partial(run_within, budget)
+        else:
+            run = functools.partial(run_task, simulate if self.simulated else launch)
+        work = functools.partial(run, self.task, text, config.peers, arguments, points)
         files += self._depends_paths
         return Trial(
             label_of_trial(cell), key, work, files, import_torch, reuse and reuses_task, uses_torch=True

@@ -256,7 +256,7 @@ class SimulatedTrainer(Workload):
         if probe and probe.error:
             return Trial(label_of_trial(cell), fingerprint(probe.error), functools.partial(repeat, probe))
         if probe:
-            config.steps = _steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
+            config.steps = steps_within(budget, probe.rows[:-1], config.local_steps, config.exact_steps)
         if not shortening:
             return self._simulation(label_of_trial(cell), config, settings, self._points, keep=True)
         shorten(config, shortening)
@@ -541,7 +541,7 @@ def shorten(config: TrialConfig, shortening: Shortening) -> None:
         config.seconds /= shortening.divisor
 
 
-def _steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:
+def steps_within(budget: Budget, probe: list[dict[str, float]], local_steps: int, exact_steps: int) -> int:
     """Returns the steps that fit the budget. Unless its step limit applies, the run ends with an exchange.
 
     ``probe`` has the records of a short run, with its time and traffic up to each step.

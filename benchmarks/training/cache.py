@@ -40,4 +40,4 @@ class Cache:
         return json.loads(path.read_text())
 
     def _settings(self, method: str) -> dict[str, Any]:
-        return self.settings if METHODS[method].configurable else {}
+        return self.settings if method in METHODS and METHODS[method].configurable else {}

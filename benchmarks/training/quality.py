@@ -38,6 +38,7 @@ class Result(NamedTuple):
     initial_loss: float | None  # the same for all methods, so only DDP's run measures it
     rate: float | None  # the final model's mean of ``Workload.rate``
     accuracy: float | None = None
+    bytes_sent: float | None = None  # per peer; known only for simulated ones
 
 
 @dataclass(frozen=True)
@@ -208,16 +209,17 @@ def train(method: str, case: Case, lr: float, seed: int, settings: dict[str, Any
         importlib.import_module("gossamer.integrations.transformers")  # once, instead of in every process
     if run.method.package == "gossamer" and not run.workload.trainer:
         # With a bound method, each peer would get its own copy of the run and its data.
-        vectors = list(gossamer.simulate(lambda: run.train(), run.ranks, seed=seed).peers.value)
+        results = gossamer.simulate(lambda: run.train(), run.ranks, seed=seed)
+        vectors, bytes_sent = list(results.peers.value), results.runs.bytes_sent.item()
     else:
-        vectors = gossamer.launch(run.train, run.ranks).values
+        vectors, bytes_sent = gossamer.launch(run.train, run.ranks).values, None
     torch.manual_seed(seed)
     workload, model = run.workload, run.workload.make_model().eval()
     initial_loss = workload.validate(workload.loss, model) if method == "ddp" else None
     vector_to_parameters(torch.stack(vectors).mean(0), _weights(model))
     rate = workload.validate(workload.rate, model) if workload.rate else None
     accuracy = workload.validate(workload.accuracy, model) if workload.accuracy else None
-    return Result(workload.validate(workload.loss, model), initial_loss, rate, accuracy)
+    return Result(workload.validate(workload.loss, model), initial_loss, rate, accuracy, bytes_sent)
 
 
 def tune(final_loss: Callable[[float], float], lr: float) -> dict[float, float]:

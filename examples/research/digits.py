@@ -24,6 +24,14 @@ def make_model():
     return nn.Sequential(nn.Linear(64, 32), nn.ReLU(), nn.Linear(32, 10))
 
 
+TASK = gossamer.Task(
+    make_model,
+    nn.functional.cross_entropy,
+    train=(IMAGES[:TRAINING_SIZE], LABELS[:TRAINING_SIZE]),
+    test=(IMAGES[TRAINING_SIZE:], LABELS[TRAINING_SIZE:]),
+)
+
+
 def shard_of(gossip, alpha):
     """Returns the indices of a peer's images. The smaller `alpha` is, the fewer classes they have."""
     labels = LABELS[:TRAINING_SIZE]

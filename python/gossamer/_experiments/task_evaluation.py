@@ -86,9 +86,11 @@ class TaskTester:
         state = SharedState(loss=self._task.loss)
         size = 0
         with refusing_changes(self._own.shared), contextlib.suppress(Exception):
-            size = count_elements(self._predict(samples, rows)) // len(rows)
-        if state.changed_attribute():  # the loss may take a value from the model in that way
-            self._may_defer = False
+            outputs = self._predict(samples, rows)
+            size = count_elements(outputs) // len(rows)
+            if state.changed_attribute():  # the loss may take a value from the model in that way
+                self._may_defer = False
+            compute_loss(self._task.loss, outputs, samples.targets(rows))  # which must not be left behind
         return size
 
     def _load(self, weights: Tensor, buffers: Tensors) -> None:

@@ -145,9 +145,9 @@ def test_metrics_get_the_whole_set():
 
 
 def test_activation_that_a_hook_stores_is_that_of_the_whole_set():
-    model, stored = Bigrams(lambda x: x), {}
-    model.table.register_forward_hook(lambda _, inputs, outputs: stored.update(hidden=outputs))
-    assert not run(model, lambda x, y: flat(x, y) + stored.pop("hidden").var())[-1]
+    model, stored = Bigrams(lambda x: x), []
+    model.table.register_forward_hook(lambda _, inputs, outputs: stored.append(outputs))
+    assert not run(model, lambda x, y: flat(x, y) + stored.pop(0).var())[-1]
 
 
 def test_bug_in_a_late_batch_is_reported():

@@ -96,7 +96,7 @@ OptionValue planned_or(const OptionValue& given, const bool& is_open) {
 }
 
 OptionValue betas_value(OptimizerOptions& optimizer) {
-  return {"two numbers in [0, 1)",
+  return {"two numbers in [0, 0.99999]",
           [&optimizer](const YamlValue& value, const Paths&) {
             if (!value.is_list() || value.items().size() != 2)
               return value.fail("expected two numbers, as in [0.9, 0.95]");

@@ -120,9 +120,10 @@ Result<> validate(const OptimizerOptions& o) {
   }
   if (o.momentum != 0 || o.nesterov)
     return fail(Errc::invalid_argument, "momentum and nesterov apply only to sgd; remove them for adamw");
+  // The optimizer works in fp32, in which 1 - beta would keep too few digits for a larger beta.
   for (const double beta : {o.beta1, o.beta2})
-    if (!(beta >= 0 && beta < 1)) return out_of_range("one of the betas", beta, "in [0, 1)");
-  // The optimizer works in fp32. With an epsilon of 0, a weight without a gradient would become NaN.
+    if (!(beta >= 0 && beta <= 0.99999)) return out_of_range("one of the betas", beta, "in [0, 0.99999]");
+  // With an epsilon of 0, a weight without a gradient would become NaN.
   if (!std::isnormal(static_cast<float>(o.epsilon)) || o.epsilon < 0)
     return out_of_range("epsilon", o.epsilon, "between 1e-37 and 1e38");
   if (!(o.lr_scale >= 0) || std::isinf(o.lr_scale))

@@ -50,6 +50,7 @@ class TaskTester:
         self._output_size: int | None = None  # of one sample
         self._is_narrow = any(each.dtype in NARROW_DTYPES for each in self._module.parameters())
         self._may_defer = not task.metrics
+        self._may_split = True  # the test set into batches
 
     @torch.no_grad()
     def evaluate(
@@ -89,7 +90,7 @@ class TaskTester:
             outputs = self._predict(samples, rows)
             size = count_elements(outputs) // len(rows)
             if state.changed_attribute():  # the loss may take a value from the model in that way
-                self._may_defer = False
+                self._may_defer = self._may_split = False
             compute_loss(self._task.loss, outputs, samples.targets(rows))  # which must not be left behind
         return size
 
@@ -119,7 +120,7 @@ class TaskTester:
             return scores
         seed_generator(self._model.device, seed)
         try:
-            outputs = predict_all(predict, rows, self._is_narrow)
+            outputs = predict_all(predict, rows, self._is_narrow) if self._may_split else predict(rows)
             counts = _count_correct(outputs, targets).tolist()
             kept = _copy(outputs) if self._task.metrics else ()
             loss = compute_loss(self._task.loss, outputs, targets.clone()).item()

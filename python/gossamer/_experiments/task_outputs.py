@@ -38,7 +38,7 @@ def predict_all(predict: Callable[[Tensor], Any], indices: Tensor, is_narrow: bo
     batches = indices.tensor_split(bounds)
     try:
         outputs = _join([predict(batch) for batch in batches], [len(batch) for batch in batches])
-        _check_order(outputs, len(indices), lambda: predict(indices[:2]), is_narrow)
+        _check_start(outputs, lambda: predict(indices[:2]), is_narrow)
         return outputs
     except _CannotJoinError:
         outputs = None  # frees them
@@ -68,15 +68,21 @@ def _join_leaf(parts: tuple[Any, ...], sizes: list[int]) -> Tensor | None:
     raise _CannotJoinError
 
 
-def _check_order(outputs: Any, samples: int, predict_start: Callable[[], Any], is_narrow: bool) -> None:
-    """A dimension that merges the samples with another one, such as time, may have either of them outside."""
-    leaves = tree_leaves(outputs)
-    if all(leaf is None or samples in leaf.shape or leaf.numel() < samples for leaf in leaves):
-        return
-    for leaf, start in zip(leaves, tree_leaves(predict_start()), strict=True):
-        if leaf is not None:
-            if not differ_only_by_rounding(start, leaf[tuple(map(slice, start.shape))], is_narrow):
-                raise _CannotJoinError
+def _check_start(outputs: Any, predict_start: Callable[[], Any], is_narrow: bool) -> None:
+    """Raises _CannotJoinError unless the joined outputs begin with those of the first samples by themselves.
+
+    They do not if a sample's outputs depend on the rest of its batch, or if a dimension merges the samples
+    with another one that comes first, such as time.
+    """
+    try:
+        agree = all(
+            leaf is None or differ_only_by_rounding(start, leaf[tuple(map(slice, start.shape))], is_narrow)
+            for leaf, start in zip(tree_leaves(outputs), tree_leaves(predict_start()), strict=True)
+        )
+    except Exception as error:  # the model needs more samples
+        raise _CannotJoinError from error
+    if not agree:
+        raise _CannotJoinError
 
 
 def differ_only_by_rounding(actual: Tensor, expected: Tensor, is_narrow: bool) -> bool:

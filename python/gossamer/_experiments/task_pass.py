@@ -64,5 +64,6 @@ def refusing_shared_state(task: Task, module: nn.Module) -> Iterator[SharedState
     if name := state.changed_attribute():
         raise ConfigError(
             f"a training pass of the task changes {name}, which the peers would share; keep such state "
-            f"in a buffer of the model that has an initial value, or {USE_FUNCTION}"
+            f"in a buffer of the model that has an initial value, or {USE_FUNCTION}. If the model only sets "
+            "itself up in its first call, call it once before you make the task"
         )

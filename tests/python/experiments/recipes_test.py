@@ -90,6 +90,7 @@ def test_default_follows_a_script(overlap):
     [
         ({"name": "adamw", "betas": 0.9}, {}, r"betas: expected two numbers"),
         ({"name": "adamw", "betas": [0.9, 1]}, {}, r"betas"),
+        ({"name": "adamw", "betas": [0.9, 0.99999999]}, {}, r"betas .*\[0, 0.99999\]"),
         ({"name": "adamw", "epsilon": 1e-60}, {}, r"epsilon is 1e-60"),
         ({"betas": [0.9, 0.95]}, {}, r"betas: does not apply to name: sgd"),
         ({"decay_vectors": False}, {}, r"decay_vectors: applies only with `?weight_decay"),

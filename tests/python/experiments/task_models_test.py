@@ -471,3 +471,47 @@ def test_attention_under_vmap_does_not_warn():
     with warnings.catch_warnings(action="error"):
         _, saved = train(Task(model, cross_entropy, SHARDS, TEST))
     assert_trained_like(saved, train_in_plain_pytorch(model, SHARDS))
+
+
+ACTIVATIONS = {}
+
+
+def with_hook():
+    model = mlp()
+    model[0].register_forward_hook(lambda module, inputs, outputs: ACTIVATIONS.update(hidden=outputs))
+    return model
+
+
+def with_activation_penalty(outputs, targets):
+    return cross_entropy(outputs, targets) + ACTIVATIONS.pop("hidden").square().mean()
+
+
+@pytest.mark.parametrize(
+    ("build", "loss"),
+    [
+        (with_hook, with_activation_penalty),
+        (lambda: mlp(nn.BatchNorm1d(8, track_running_stats=False)), cross_entropy),
+        (lambda: mlp(Apply(lambda hidden: hidden - hidden.topk(3, dim=0).values[-1])), cross_entropy),
+    ],
+    ids=["hook", "batch-statistics", "needs-three-samples"],
+)
+def test_large_test_set_is_not_split_if_that_changes_the_loss(build, loss):
+    inputs, labels = samples(3000, 9)
+    inputs[1500:] += 3
+    model = build()
+    results, _ = train(Task(model, loss, SHARDS, (inputs, labels)))
+    model.load_state_dict(load_file("run/model.safetensors"))
+    assert results.runs.test_loss.item() == pytest.approx(loss(model.eval()(inputs), labels).item(), rel=1e-5)
+
+
+def test_model_that_sets_itself_up_trains_after_one_call():
+    transformers = pytest.importorskip("transformers")
+    sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
+    config = transformers.BertConfig(vocab_size=50, output_hidden_states=True, **sizes)
+    model = transformers.BertForSequenceClassification(config)
+    data = {"input_ids": torch.randint(50, (16, 6))}, torch.randint(2, (16,))
+    settings = {"algorithm": "d-psgd", "trainer": {"steps": 2}}
+    with pytest.raises(gossamer.ConfigError, match="call it once before you make the task"):
+        gossamer.simulate(Task(model, cross_entropy, data, data), 2, **settings)
+    model(**data[0])
+    assert gossamer.simulate(Task(model, cross_entropy, data, data), 2, **settings).runs.test_loss.item() < 1

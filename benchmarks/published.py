@@ -19,8 +19,9 @@ import torch
 from tests.network.namespaces import missing
 
 from .overlap import measure_overlap
-from .published_tables import RESULTS_FILE, ROOT, SIMULATIONS, update_pages
+from .published_tables import CLUSTERS, PRESETS, RESULTS_FILE, ROOT, SIMULATIONS, update_pages
 from .scaling import compare_with_ddp, measure_scaling
+from .spice import measure_spice
 from .training import report
 from .training.cache import Cache
 from .training.methods import METHODS
@@ -35,8 +36,9 @@ TIMED_METHODS = {
 }
 QUALITY_CASES = "tiny-gpt", "skewed-adamw"
 SHORTER_SCHEDULES = 0.85, 0.7, 0.5, 0.35  # of DDP, to find the one that ends at the default's loss
-PARTS = "step", "simulation", "quality", "scaling", "overlap", "times", "projections"
-SIMULATION_CASES = *SIMULATIONS, "mlp-128", "cores", "memory", "own-rule", "overhead"
+PARTS = "step", "simulation", "quality", "scaling", "overlap", "spice", "times", "projections"
+TUNED_CASES = [f"tuned-{preset}-{cluster}" for preset in PRESETS for cluster in CLUSTERS]
+SIMULATION_CASES = *SIMULATIONS, *TUNED_CASES, "mlp-128", "cores", "memory", "own-rule", "overhead"
 
 
 def describe_machine() -> dict[str, Any]:
@@ -118,6 +120,7 @@ def main() -> int:
         "quality": lambda: measure_quality(Cache(output), {name: CASES[name] for name in QUALITY_CASES}),
         "scaling": lambda: measure_scaling(Cache(output)),
         "overlap": lambda: measure_overlap(Cache(output)),
+        "spice": lambda: measure_spice(Cache(output)),
         "times": lambda: measure_times(Cache(output), SCENARIOS),
         "projections": lambda: measure_projections(output),  # last, because it reads the scaling
     }

@@ -31,9 +31,16 @@ SIMULATIONS = {
     "choco-sgd": "CHOCO-SGD with top-k on a ring",
     "ad-psgd": "AD-PSGD, against synchronous pairs",
     "mixer-torus": "An MLP-Mixer on a torus",
+    "straggler-torus": "A torus with a straggler, slow links and momentum",
+    "attention-racks": "Self-attention on an exponential graph, in racks",
     "rule-d-psgd": "D-PSGD as a rule, on a ring",
     "rule-tracking": "Gradient tracking as a rule, on a ring",
+    "transformer": "A transformer",
+    "loop-transformer": "A transformer without `vmap`, against a plain loop",
 }
+# Its rows that compare a tuned preset with the published algorithm are named tuned-PRESET-CLUSTER.
+PRESETS = {"default": "The default", "d-psgd": "D-PSGD", "choco-sgd": "CHOCO-SGD"}
+CLUSTERS = {"256": "256 peers", "1024": "1,024 peers", "racks": "256 peers in racks"}
 
 
 def median_seconds(row: Row) -> float:
@@ -123,6 +130,19 @@ def overlap(results: Results) -> str:
     return markdown_table(rows)
 
 
+def spice(results: Results) -> str:
+    rows = [
+        {"Peers": row["peers"]}
+        | {
+            title: f"{row[method]['loss']:.3f}, {row[method]['bytes']:.2f} bytes"
+            for method, title in {"ddp": "DDP", "default": "The default", "spice": "SPICE"}.items()
+        }
+        | {"SPICE's rate and momentum": f"{row['spice']['lr']:g}, {row['spice']['momentum']:g}"}
+        for row in results["spice"]
+    ]
+    return markdown_table(rows)
+
+
 def more_steps(results: Results) -> str:
     """Says which of the runs on many peers the projections use."""
     rows = []
@@ -175,6 +195,16 @@ def simulation(results: Results) -> str:
     )
 
 
+def tuned_simulation(results: Results) -> str:
+    ratios = {row["name"]: row["ratio"] for row in results["simulation"]}
+    rows = [
+        {"Tuned preset": title}
+        | {heading: f"{ratios[f'tuned-{preset}-{cluster}']:.1f}" for cluster, heading in CLUSTERS.items()}
+        for preset, title in PRESETS.items()
+    ]
+    return markdown_table(rows)
+
+
 def projections(results: Results) -> str:
     """Has a row for each model and situation, and a column for each number of nodes."""
     rows: dict[tuple[str, ...], Row] = {}
@@ -207,9 +237,11 @@ TABLES: dict[str, Callable[[Results], str]] = {
         quality,
         scaling,
         overlap,
+        spice,
         more_steps,
         step,
         simulation,
+        tuned_simulation,
         projections,
         headlines,
     )

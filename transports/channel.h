@@ -283,7 +283,7 @@ class Channels {
   std::map<PeerId, Duration> sending_times() const;
   // The total time in which a payload was on its way to any receiver, as of the last poll().
   Duration sending_time() const { return sending_time_; }
-  // Whether a payload is on its way to this peer over a working link.
+  // Whether a payload is on its way to this peer over a working link, or waits for its first put.
   bool is_sending_to(PeerId to) const;
   // The shortest round trip to this peer so far, or zero if none has been measured.
   Duration round_trip(PeerId to) const;

@@ -398,7 +398,11 @@ std::map<PeerId, Duration> Channels::sending_times() const {
 
 bool Channels::is_sending_to(PeerId to) const {
   const channel::Peer* const peer = peers_->find(to);
-  return peer && peer->reachable() && peer->pacing.sending_since;
+  if (!peer || !peer->reachable()) return false;
+  const auto is_held_back = [](const channel::Unacked& each) {
+    return !each.zero_copy && each.attempts == 0;
+  };
+  return peer->pacing.sending_since || std::ranges::any_of(peer->outgoing.unacked, is_held_back);
 }
 
 Duration Channels::round_trip(PeerId to) const {

@@ -131,14 +131,18 @@ Result<StepClockSetup> plan_clock(const RunConfig& run, const RunConfig& opening
       .has_background_thread =
           opening.overlap != Overlap::none || (waits_for_tuned_hops(run) && traffic(run, topology).hops > 1),
       .blocking_hops = run.mixing.blocking_hops,
+      .looks_ahead = run.mixing.lookahead,
       .warm_up = plan_warm_up(run, opening, topology.peer_count(), model.size(), limits),
       .on_step = {}};
-  if (!follows_schedule(run) || topology.period() == 1) return clock;
+  if (!follows_schedule(run)) return clock;
+  // A RoundPacer has no effect while the receivers stay the same.
+  clock.paces_rounds =
+      buffers.in_place() && (topology.period() != 1 || run.synchronization.average_every > 0);
+  if (topology.period() == 1) return clock;
   clock.edge_changes = topology.period() == 0 ? EdgeChanges::endless : EdgeChanges::periodic;
   const bool shares_mailboxes = limits.mailboxes < clock.peers - 1;
   const Round rounds_ahead = shares_mailboxes ? 1 : EdgeOpener::kRoundsAhead - 1;
   clock.steps_opened_ahead = rounds_ahead * run.synchronization.local_steps;
-  clock.paces_rounds = buffers.in_place();
   return clock;
 }
 

@@ -20,6 +20,12 @@ std::shared_ptr<Connection> reverse_of(const std::shared_ptr<Connection>& connec
 
 std::uint64_t key_of_connection(PeerId from, PeerId to) { return std::uint64_t{from} << 32 | to; }
 
+// A RoundPacer holds a round back only if the previous one is still unconfirmed after a step's computation.
+bool can_delay_messages(const NetworkOptions& network, const StepClockSetup& setup) {
+  if (has_bandwidth_limit(network) || !network.racks.empty() || !network.links.empty()) return true;
+  return setup.paces_rounds && network.latency.mean() > network.compute.mean();
+}
+
 }  // namespace
 
 bool has_bandwidth_limit(const NetworkOptions& network) {
@@ -81,7 +87,7 @@ Connections::Connections(EventQueue& queue, const NetworkOptions& network, const
     : queue_(queue),
       wires_(queue, network, setup.peers),
       window_(setup.window),
-      uses_wires_(has_bandwidth_limit(network) || !network.racks.empty() || !network.links.empty()),
+      uses_wires_(can_delay_messages(network, setup)),
       orders_hops_(setup.has_background_thread),
       resend_after_(network.resend_after),
       seed_(setup.seed),
@@ -287,7 +293,8 @@ void Connections::complete(PeerId sender, Put& put) {
 }
 
 bool Connections::is_sending(PeerId from, PeerId to) const {
-  return std::ranges::any_of(hosts_[from].flying, [to](const Put* put) { return put->connection->to == to; });
+  return std::ranges::any_of(hosts_[from].puts,
+                             [to](const Put& put) { return !put.is_complete && put.connection->to == to; });
 }
 
 Duration Connections::round_trip(PeerId from, PeerId to) const {

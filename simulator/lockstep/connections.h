@@ -3,9 +3,10 @@
 // A receiver *grants* its sender a window of payloads, and returns one credit for each that it *releases*.
 // Grants, credits and pings are notifications, which share the wires with the payloads.
 //
-// If all links are equal and have no limit on their bandwidth, messages cannot delay each other, and no
-// payload is held back. The handshake is then only its grant, and the messages bypass the Wires. All that
-// land at the same time share one event, which with a constant latency are those of a whole round.
+// If all links are equal and have no limit on their bandwidth, messages cannot delay each other. Unless a
+// RoundPacer may hold a payload back, the handshake is then only its grant, and the messages bypass the
+// Wires. All that land at the same time share one event, which with a constant latency are those of a whole
+// round.
 //
 // Runs on the event queue's thread.
 #pragma once

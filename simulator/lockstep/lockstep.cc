@@ -286,9 +286,15 @@ Result<std::vector<SentPayload>> LockstepRun::update_and_exchange(double lr) {
 
 Result<> LockstepRun::exchange_statistics() {
   std::uint64_t spike_bytes = 0;
-  for (const auto& peer : cohort_->peers) spike_bytes += peer->take_spike_bytes();
+  std::vector<PeerId> spikes;
+  for (PeerId rank = 0; rank < peer_count(); ++rank) {
+    const std::uint64_t bytes = peer_at(rank).take_spike_bytes();
+    spike_bytes += bytes;
+    if (bytes > 0) spikes.push_back(rank);
+  }
+  clock_->add_spikes(std::move(spikes));
   GOSSAMER_TRY_ASSIGN(const LockstepStatistics::Traffic sums, statistics_->exchange(step_, spike_bytes));
-  if (sums.bytes > 0) clock_->add_statistics(sums.bytes, sums.latencies, sums.age, sums.precedes_exchange);
+  if (sums.bytes > 0) clock_->add_statistics(sums.bytes, sums.age, sums.precedes_exchange);
   return {};
 }
 
@@ -417,7 +423,8 @@ Result<> LockstepRun::save_local_models() {
   });
 }
 
-// Completes `outcome`, which has the error of the run, and writes the results of a run without one.
+// Completes `outcome`, which has the error of the run, and writes the results of a run without one. The peers
+// do not exist afterwards.
 Result<> LockstepRun::collect(SimulationOutcome& outcome) {
   const std::vector<PeerModel> all = models();
   const std::optional<PeerId> server = rounds_->traits().server;
@@ -471,8 +478,11 @@ Result<> LockstepRun::collect(SimulationOutcome& outcome) {
                         report_->finish(std::move(summaries), result.evaluation, server));
     outcome.summary.speedup_estimate = written.speedup_estimate;
   }
-  if (threads_->is_on_host())
-    for (const PeerModel& peer : all) outcome.models.emplace_back(std::from_range, peer.weights);
+  if (!threads_->is_on_host()) return {};
+  for (std::unique_ptr<LockstepPeer>& peer : cohort_->peers) {
+    outcome.models.emplace_back(std::from_range, peer->model());
+    peer.reset();  // so that the copies do not raise the peak memory
+  }
   return {};
 }
 

@@ -25,17 +25,11 @@ LockstepStatistics::LockstepStatistics(const SynchronizationOptions& schedule,
 
 Result<LockstepStatistics::Traffic> LockstepStatistics::exchange(std::uint64_t step,
                                                                  std::uint64_t spike_bytes) {
-  Traffic traffic{.bytes = spike_bytes / peers_.size(),
-                  .latencies = static_cast<std::uint32_t>(stages_.size())};
+  Traffic traffic{.bytes = spike_bytes / peers_.size()};
   if (schedule_.exchanges_after(step)) {
     GOSSAMER_TRY(reduce(batch_of, BatchStatistics::add, step, traffic));
     if (!peers_.front()->lr_scale().empty()) GOSSAMER_TRY(update_multipliers(step, traffic));
   }
-  if (spike_bytes == 0) return traffic;
-  // A peer with a spike waits a round trip for peers all over the run, and the others then wait for it.
-  traffic.latencies = 2 + (traffic.age == 0u ? traffic.latencies : 0);
-  traffic.age = 0;
-  traffic.precedes_exchange = true;
   return traffic;
 }
 

@@ -22,7 +22,6 @@ class LockstepStatistics {
   // What the statistics of one step cost a peer on average.
   struct Traffic {
     std::uint64_t bytes = 0;
-    std::uint32_t latencies = 0;            // that a result takes
     std::optional<std::uint64_t> age = {};  // of the latest sum that the step needs, in steps
     bool precedes_exchange = false;         // the step needs it before its exchange
   };

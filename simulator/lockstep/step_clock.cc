@@ -9,6 +9,7 @@
 #include <utility>
 
 #include "base/check.h"
+#include "runtime/coordination/statistics/routes.h"
 #include "simulator/events.h"
 #include "simulator/lockstep/connections.h"
 #include "simulator/lockstep/timed_exchange.h"
@@ -19,12 +20,31 @@ namespace {
 
 // A reduction on the control plane, whose result exists once all peers have contributed.
 struct TimedReduction {
-  std::size_t missing = 0;
-  // Rank 0 collects the values and returns the result, as in ControlAllReduce.
-  bool has_coordinator = false;
-  Time complete = {};
-  std::vector<PeerId> waiting = {};
+  enum class Route : std::uint8_t {
+    coordinator,  // rank 0 collects the values and returns the result, as in ControlAllReduce
+    stages,       // see AsyncAllReduce
+    requests,     // a peer asks the others, who answer once they have their values; see NormExchange
+  };
+
+  TimedReduction(Route way, std::size_t peers) : route(way), missing(peers), times(peers) {}
+
+  const Route route;
+  std::size_t missing;
+  std::vector<Time> times;  // by rank: of its contribution, and once none is missing, of its result
+  std::vector<PeerId> waiting;
 };
+
+// Returns when each peer has the sum of the others' values, given when each has its own.
+std::vector<Time> ends_of_stages(const std::vector<Time>& contributed, Duration latency) {
+  const std::size_t peers = contributed.size();
+  std::vector<Time> summed = contributed;
+  for (const StageRoute& stage : reduction_stages(peers)) {
+    const std::vector<Time> sent = summed;
+    for (std::size_t rank = 0; rank < peers; ++rank)
+      summed[rank] = std::max(summed[rank], sent[(rank + peers - stage.distance) % peers] + latency);
+  }
+  return summed;
+}
 
 // One of the things that each peer does in a step, after it has computed.
 struct StepAction {
@@ -33,7 +53,7 @@ struct StepAction {
   Kind kind = Kind::await_exchange;
   std::shared_ptr<const TimedExchange> exchange = {};
   std::shared_ptr<TimedReduction> reduction = {};
-  Duration delay{};  // from the last contribution to the result
+  std::vector<PeerId> only = {};  // unless empty, the other peers skip it; in ascending order
 };
 
 struct TimedStep {
@@ -44,11 +64,12 @@ struct TimedStep {
   void contribute(std::shared_ptr<TimedReduction> to) {
     actions.push_back({.kind = StepAction::Kind::contribute, .reduction = std::move(to)});
   }
-  void await_result(std::shared_ptr<TimedReduction> of, Duration delay = {}) {
-    actions.push_back({.kind = StepAction::Kind::await_result, .reduction = std::move(of), .delay = delay});
+  void await_result(std::shared_ptr<TimedReduction> of, std::vector<PeerId> only = {}) {
+    actions.push_back(
+        {.kind = StepAction::Kind::await_result, .reduction = std::move(of), .only = std::move(only)});
   }
   void agree(std::size_t peers) {
-    const auto agreement = std::make_shared<TimedReduction>(peers, /*has_coordinator=*/true);
+    const auto agreement = std::make_shared<TimedReduction>(TimedReduction::Route::coordinator, peers);
     contribute(agreement);
     await_result(agreement);
   }
@@ -66,10 +87,11 @@ class EventStepClock final : public StepClock {
   void add_step(std::vector<SentPayload> payloads, bool computes) override;
   void add_delayed_step(std::vector<SentPayload> payloads) override;
   void add_exact_step() override;
-  void add_statistics(std::uint64_t bytes, std::uint32_t latencies, std::optional<std::uint64_t> age,
+  void add_statistics(std::uint64_t bytes, std::optional<std::uint64_t> age,
                       bool precedes_exchange) override {
-    statistics_ = {bytes, latencies, age, precedes_exchange};
+    statistics_ = {bytes, age, precedes_exchange};
   }
+  void add_spikes(std::vector<PeerId> peers) override { spikes_ = std::move(peers); }
   void finish() override;
   const PeerCosts& costs(PeerId peer) const override { return *peers_[peer].costs; }
   Duration elapsed() const override { return queue_.now() - EventQueue::kStart; }
@@ -85,11 +107,9 @@ class EventStepClock final : public StepClock {
     std::optional<Time> waiting_since = {};  // the end of the computation, while the step has actions left
     std::size_t action = 0;                  // the next one
     bool awaits_contributions = false;       // it is in TimedReduction::waiting
-    std::optional<Time> result_due = {};     // of the reduction that it awaits
   };
   struct Statistics {
     std::uint64_t bytes = 0;
-    std::uint32_t latencies = 0;
     std::optional<std::uint64_t> age;
     bool precedes_exchange = false;
   };
@@ -99,6 +119,7 @@ class EventStepClock final : public StepClock {
   std::shared_ptr<const TimedExchange> make_exchange(std::span<const SentPayload> payloads,
                                                      TimedExchange::Rules rules);
   void add_round(std::span<const SentPayload> blocking, std::span<const SentPayload> delayed, bool computes);
+  void measure_spikes(TimedStep& step);
   void begin_sum(TimedStep& step);
   void await_sum(TimedStep& step);
   void submit(TimedStep step);
@@ -109,7 +130,8 @@ class EventStepClock final : public StepClock {
   bool perform(PeerId rank, const StepAction& action);
   void open_ahead(PeerId rank);
   void contribute(PeerId rank, TimedReduction& reduction);
-  bool has_result(PeerId rank, TimedReduction& reduction, Duration delay);
+  void time_results(TimedReduction& reduction);
+  bool has_result(PeerId rank, TimedReduction& reduction);
   Duration draw_way_to_coordinator(PeerId rank) { return rank > 0 ? control_.draw(random_) : Duration(); }
   void end_step(PeerId rank);
 
@@ -127,6 +149,7 @@ class EventStepClock final : public StepClock {
   Round rounds_ = 0;  // that have been added, including all-reduces
   std::shared_ptr<const TimedExchange> last_exchange_;
   std::optional<Statistics> statistics_;                           // of the step that is added next
+  std::vector<PeerId> spikes_;                                     // likewise
   std::map<std::uint64_t, std::shared_ptr<TimedReduction>> sums_;  // by step, from the last one awaited
 };
 
@@ -187,11 +210,12 @@ void EventStepClock::add_round(std::span<const SentPayload> blocking, std::span<
                                bool computes) {
   const TimedExchange::Rules rules{.round = rounds_, .active_chunks = setup_.active_chunks};
   TimedStep step{.computes = computes};
-  if (!blocking.empty() || !delayed.empty()) {
-    ++rounds_;
-    step.await_exchange();
-  }
+  const bool exchanges = !blocking.empty() || !delayed.empty();
+  if (exchanges) ++rounds_;
+  measure_spikes(step);
+  if (exchanges && setup_.looks_ahead) step.await_exchange();
   begin_sum(step);
+  if (exchanges) step.await_exchange();
   if (!blocking.empty()) {
     step.open(make_exchange(blocking, rules));
     step.await_exchange();
@@ -221,10 +245,18 @@ void EventStepClock::add_exact_step() {
   submit(std::move(step));
 }
 
+void EventStepClock::measure_spikes(TimedStep& step) {
+  if (spikes_.empty()) return;
+  const auto gradients = std::make_shared<TimedReduction>(TimedReduction::Route::requests, setup_.peers);
+  step.contribute(gradients);
+  step.await_result(gradients, std::exchange(spikes_, {}));
+}
+
 void EventStepClock::begin_sum(TimedStep& step) {
   if (!statistics_) return;
   step.control_bytes = statistics_->bytes;
-  step.contribute(sums_[added_steps()] = std::make_shared<TimedReduction>(setup_.peers));
+  step.contribute(sums_[added_steps()] =
+                      std::make_shared<TimedReduction>(TimedReduction::Route::stages, setup_.peers));
   if (statistics_->precedes_exchange) await_sum(step);
 }
 
@@ -232,7 +264,7 @@ void EventStepClock::await_sum(TimedStep& step) {
   const Statistics statistics = *std::exchange(statistics_, std::nullopt);
   if (!statistics.age || sums_.begin()->first + *statistics.age > added_steps()) return;
   sums_.erase(sums_.begin(), std::prev(sums_.upper_bound(added_steps() - *statistics.age)));
-  step.await_result(sums_.begin()->second, statistics.latencies * control_.mean());
+  step.await_result(sums_.begin()->second);
 }
 
 // Appends the step, and lets the peers go as far as the steps are known.
@@ -286,6 +318,7 @@ void EventStepClock::advance(PeerId rank) {
 
 // Returns false if the peer has to wait.
 bool EventStepClock::perform(PeerId rank, const StepAction& action) {
+  if (!action.only.empty() && !std::ranges::binary_search(action.only, rank)) return true;
   PeerExchange& exchange = peers_[rank].exchange;
   switch (action.kind) {
     case StepAction::Kind::open_exchange:
@@ -295,7 +328,7 @@ bool EventStepClock::perform(PeerId rank, const StepAction& action) {
       return true;
     case StepAction::Kind::await_exchange: return !exchange.is_open();
     case StepAction::Kind::contribute: contribute(rank, *action.reduction); return true;
-    case StepAction::Kind::await_result: return has_result(rank, *action.reduction, action.delay);
+    case StepAction::Kind::await_result: return has_result(rank, *action.reduction);
   }
   std::unreachable();
 }
@@ -315,28 +348,42 @@ void EventStepClock::open_ahead(PeerId rank) {
 }
 
 void EventStepClock::contribute(PeerId rank, TimedReduction& reduction) {
-  const Duration way = reduction.has_coordinator ? draw_way_to_coordinator(rank) : Duration();
-  reduction.complete = std::max(reduction.complete, queue_.now() + way);
+  reduction.times[rank] = queue_.now();
   if (--reduction.missing > 0) return;
-  for (const PeerId peer : reduction.waiting) connections_.wake_at(peer, reduction.complete);
+  time_results(reduction);
+  for (const PeerId peer : reduction.waiting) connections_.wake_at(peer, reduction.times[peer]);
 }
 
-bool EventStepClock::has_result(PeerId rank, TimedReduction& reduction, Duration delay) {
+// Call at the time of the last contribution.
+void EventStepClock::time_results(TimedReduction& reduction) {
+  std::vector<Time>& times = reduction.times;
+  const Duration latency = control_.mean();
+  switch (reduction.route) {
+    case TimedReduction::Route::coordinator: {
+      Time collected;
+      for (PeerId rank = 0; rank < times.size(); ++rank)
+        collected = std::max(collected, times[rank] + draw_way_to_coordinator(rank));
+      for (PeerId rank = 0; rank < times.size(); ++rank)
+        times[rank] = collected + draw_way_to_coordinator(rank);
+      return;
+    }
+    case TimedReduction::Route::stages: times = ends_of_stages(times, latency); return;
+    case TimedReduction::Route::requests:
+      for (Time& time : times) time = std::max(time + latency, queue_.now()) + latency;
+      return;
+  }
+}
+
+bool EventStepClock::has_result(PeerId rank, TimedReduction& reduction) {
   TimedPeer& peer = peers_[rank];
   if (reduction.missing > 0) {
     if (!std::exchange(peer.awaits_contributions, true)) reduction.waiting.push_back(rank);
     return false;
   }
   peer.awaits_contributions = false;
-  if (!peer.result_due)
-    peer.result_due =
-        reduction.complete + (reduction.has_coordinator ? draw_way_to_coordinator(rank) : delay);
-  if (queue_.now() < *peer.result_due) {
-    connections_.wake_at(rank, *peer.result_due);
-    return false;
-  }
-  peer.result_due.reset();
-  return true;
+  if (queue_.now() >= reduction.times[rank]) return true;
+  connections_.wake_at(rank, reduction.times[rank]);
+  return false;
 }
 
 void EventStepClock::end_step(PeerId rank) {

@@ -80,6 +80,7 @@ struct StepClockSetup {
   bool paces_rounds = false;             // with a RoundPacer
   bool has_background_thread = false;    // see EngineSetup::orders_hops
   std::uint32_t blocking_hops = 0;       // of a delayed round
+  bool looks_ahead = false;              // a step awaits the previous round before its update, and not after
   WarmUpSetup warm_up = {};
   // Called when a peer has completed `steps` steps.
   std::function<void(PeerId, std::uint64_t steps)> on_step;
@@ -104,10 +105,12 @@ class StepClock {
   virtual void add_exact_step() = 0;
   // Lets the step that is added next begin a sum on the control plane, for which each peer sends and receives
   // `bytes`. Those take no time. If `age` is set, the step also waits for the sum that was begun this many
-  // steps before it. That is known `latencies` of the control plane after the last peer has begun it. The
-  // wait ends the step, unless it `precedes_exchange`.
-  virtual void add_statistics(std::uint64_t bytes, std::uint32_t latencies, std::optional<std::uint64_t> age,
+  // steps before it. That wait ends the step, unless it `precedes_exchange`.
+  virtual void add_statistics(std::uint64_t bytes, std::optional<std::uint64_t> age,
                               bool precedes_exchange) = 0;
+  // Lets these peers ask the others for their gradients before the update of the step that is added next.
+  // REQUIRES: they are in ascending order.
+  virtual void add_spikes(std::vector<PeerId> peers) = 0;
   // Lets all peers complete the steps that have been added. The last one waits for a delayed round.
   virtual void finish() = 0;
 

@@ -2,6 +2,7 @@
 #include "simulator/lockstep/lockstep.h"
 
 #include <fmt/format.h>
+#include <fmt/ranges.h>
 #include <gtest/gtest.h>
 #include <unistd.h>
 
@@ -10,6 +11,7 @@
 #include <cstdio>
 #include <cstdlib>
 #include <fstream>
+#include <functional>
 #include <string>
 #include <vector>
 
@@ -26,7 +28,7 @@ using Sets = std::vector<std::pair<std::string, std::string>>;
 constexpr double kTimeTolerance = 0.05;
 // For unequal peers or links with a limited bandwidth, where the engine's own times depend on chance.
 constexpr double kChanceTimeTolerance = 0.15;
-// Lockstep times a wait for the update rule's statistics as one for all peers, whichever of them it concerns.
+// Lockstep passes the update rule's statistics on at once, whereas a peer that computes may hold them.
 constexpr double kStatisticsTimeTolerance = 0.15;
 // The peers ask for statistics that have not arrived yet, which lockstep does not count.
 constexpr double kStatisticsBytesTolerance = 0.03;
@@ -211,13 +213,45 @@ void expect_equal_bytes(const RunConfig& run, const sim::SimulationOutcome& lock
   }
 }
 
+// The times of a run: its end, that of each peer, and those of the points of its curve.
+std::vector<double> times_of(const sim::SimulationOutcome& outcome, bool drains) {
+  std::vector<double> times = {outcome.seconds};
+  for (const sim::PeerOutcome& peer : outcome.peers) times.push_back(peer.finished_s);
+  for (const sim::CurvePoint& point : outcome.curve) times.push_back(point.seconds);
+  if (drains) times.back() = outcome.seconds;
+  return times;
+}
+
+// The two draw random latencies in different orders, so only the means over seeds must agree.
+void expect_equal_times(sim::SimulationSetup setup, const sim::SimulationOutcome& lockstep,
+                        const sim::SimulationOutcome& engine) {
+  constexpr std::uint64_t kMaxSeeds = 16;
+  // Only in lockstep does the last point include the round that the last step has left open.
+  const bool drains = setup.run.overlap == Overlap::delayed;
+  std::vector<double> sums = times_of(lockstep, /*drains=*/false);
+  std::vector<double> expected = times_of(engine, drains);
+  const auto agree = [&](double sum, double other) {
+    return std::abs(sum - other) <= time_tolerance(setup) * expected.front();
+  };
+  const auto add = [](std::vector<double>& to, const std::vector<double>& times) {
+    std::ranges::transform(to, times, to.begin(), std::plus());
+  };
+  if (setup.network.latency.random() && !std::ranges::equal(sums, expected, agree)) {
+    for (setup.seed = 2; setup.seed <= kMaxSeeds; ++setup.seed) {
+      add(sums, times_of(sim::simulate_in_lockstep(setup).value(), /*drains=*/false));
+      add(expected, times_of(sim::simulate(setup).value(), drains));
+    }
+  }
+  EXPECT_TRUE(std::ranges::equal(sums, expected, agree))
+      << fmt::format("lockstep: {::.4g}\nengine:   {::.4g}", sums, expected);
+}
+
 // Both get the predicted plan, so that it does not matter what its probes measure.
 void expect_equal_results(sim::SimulationSetup setup) {
   ASSERT_EQ(sim::obstacle_to_lockstep(setup), "");
   setup.run = sim::planned_run(setup).value();
   const sim::SimulationOutcome lockstep = sim::simulate_in_lockstep(setup).value();
   const sim::SimulationOutcome engine = sim::simulate(setup).value();
-  const double tolerance = time_tolerance(setup);
   ASSERT_EQ(lockstep.error.has_value(), engine.error.has_value());
   if (engine.error) {
     EXPECT_EQ(lockstep.error->code, engine.error->code);
@@ -227,21 +261,15 @@ void expect_equal_results(sim::SimulationSetup setup) {
   EXPECT_EQ(lockstep.loss, engine.loss);
   EXPECT_EQ(lockstep.train_loss, engine.train_loss);
   expect_equal_bytes(setup.run, lockstep, engine);
-  EXPECT_NEAR(lockstep.seconds / engine.seconds, 1, tolerance);
   for (PeerId peer = 0; peer < engine.peers.size(); ++peer) {
     SCOPED_TRACE(fmt::format("peer {}", peer));
     ASSERT_EQ(lockstep.peers[peer].rounds, engine.peers[peer].rounds);
     ASSERT_NEAR(lockstep.peers[peer].compute_s, engine.peers[peer].compute_s, 1e-9);
-    ASSERT_NEAR(lockstep.peers[peer].finished_s, engine.peers[peer].finished_s, tolerance * engine.seconds);
   }
   ASSERT_EQ(lockstep.curve.size(), engine.curve.size());
-  for (std::size_t i = 0; i < engine.curve.size(); ++i) {
+  for (std::size_t i = 0; i < engine.curve.size(); ++i)
     EXPECT_EQ(lockstep.curve[i].step, engine.curve[i].step);
-    // Only in lockstep does the last point include the round that the last step has left open.
-    const bool is_drained = i + 1 == engine.curve.size() && setup.run.overlap == Overlap::delayed;
-    EXPECT_NEAR(lockstep.curve[i].seconds, is_drained ? engine.seconds : engine.curve[i].seconds,
-                tolerance * engine.seconds);
-  }
+  expect_equal_times(setup, lockstep, engine);
 }
 
 std::vector<Algorithm> synchronous_algorithms() {
@@ -324,6 +352,34 @@ TEST(Lockstep, RunThatMakesItsOwnPlanHasTheResultsOfTheEngine) {
       EXPECT_TRUE(lockstep.models == engine.models);
       EXPECT_NEAR(lockstep.seconds / engine.seconds, 1, kTimeTolerance);
     }
+  }
+}
+
+// One peer of this graph rests in most rounds, and so sends early. If the others then stop pacing their
+// rounds, they fall out of phase, and the run takes more than twice as long as the busiest NIC needs.
+TEST(Lockstep, PeersOfTheBaseGraphStayInPhaseLikeThoseOfTheEngine) {
+  constexpr double kBytesPerSecond = 10e6 / 8;
+  const Sets sets = {{"algorithm", "d-psgd"}, {"topology.family", "base"}, {"trainer.dimension", "200000"}};
+  const sim::SimulationSetup setup = setup_of(sets, 9, "{nic_bandwidth: 10 Mbit/s}");
+  const sim::SimulationOutcome engine = sim::simulate(setup).value();
+  const auto busiest = std::ranges::max(engine.peers, {}, &sim::PeerOutcome::bytes_sent).bytes_sent;
+  EXPECT_LT(engine.seconds, 1.15 * static_cast<double>(busiest) / kBytesPerSecond);
+  EXPECT_NEAR(sim::simulate_in_lockstep(setup).value().seconds / engine.seconds, 1, kTimeTolerance);
+}
+
+TEST(Lockstep, WaitsForStatisticsAndAveragesLikeTheEngine) {
+  const Sets delayed = {{"overlap", "delayed"}, {"synchronization.local_steps", "5"}};
+  const std::pair<Sets, const char*> runs[] = {
+      {joined({kAdamW, delayed, {{"algorithm", "ada-gossip"}, {"lr_scale", "auto"}}}),
+       "{latency: 20 ms, compute: 1 ms}"},
+      {joined({kClipping, delayed, {{"algorithm", "diloco"}, {"trainer.steps", "10"}}}),
+       "{latency: 20 ms, stragglers: [{peer: 2, factor: 3}]}"},
+      {{{"algorithm", "d-psgd"}, {"topology.family", "star"}, {"synchronization.average_every", "4"}},
+       "{racks: [{peers: 0-2, latency: 5 ms}, {peers: 3-5, latency: 8 ms}], compute: 1 ms}"}};
+  for (const auto& [sets, network] : runs) {
+    const sim::SimulationSetup setup = setup_of(sets, 16, network);
+    const double lockstep = sim::simulate_in_lockstep(setup).value().seconds;
+    EXPECT_NEAR(lockstep / sim::simulate(setup).value().seconds, 1, kTimeTolerance) << describe(sets);
   }
 }
 

@@ -87,13 +87,13 @@ TEST(ClockByHand, DelayedHopsOverlapTheNextStep) {
 TEST(ClockByHand, SumsKeepAPeerFromGettingAhead) {
   TwoPeers run("{compute: 10 ms, control: 1 ms, stragglers: [{peer: 1, factor: 5}]}");
   for (int step = 0; step < 4; ++step) {
-    run.clock->add_statistics(/*bytes=*/100, /*latencies=*/3, /*age=*/2, /*precedes_exchange=*/false);
+    run.clock->add_statistics(/*bytes=*/100, /*age=*/2, /*precedes_exchange=*/false);
     run.clock->add_step({});
   }
   run.clock->finish();
 
-  // Peer 1 starts one latency late.
-  EXPECT_EQ(run.ends, (std::vector<Duration>{10ms, 20ms, 1ms + 50ms + 3ms, 1ms + 100ms + 3ms}));
+  // Peer 1 starts one latency late, and its values take another.
+  EXPECT_EQ(run.ends, (std::vector<Duration>{10ms, 20ms, 1ms + 50ms + 1ms, 1ms + 100ms + 1ms}));
   EXPECT_EQ(run.clock->costs(0).bytes_sent, 400u);
 }
 

@@ -64,6 +64,9 @@ bool draws_directed_graphs(const RunConfig& run) {
 std::string_view obstacle_in_timing(const RunConfig& run, const NetworkOptions& network) {
   constexpr int kLatenciesPerStep = 10;
   if (run.buffer_mib > 0) return "sets buffer_mib";
+  const Duration control = network.control.value_or(network.latency).mean();
+  if (control > network.latency.mean() && kLatenciesPerStep * control > network.compute.mean())
+    return "has a control plane that is slower than its links";
   const bool is_limited = has_bandwidth_limit(network);
   const bool is_slow = is_limited || kLatenciesPerStep * network.latency.mean() > network.compute.mean();
   if (is_slow && draws_directed_graphs(run)) return "draws a directed graph in each round, on a slow network";

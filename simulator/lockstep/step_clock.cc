@@ -35,13 +35,14 @@ struct TimedReduction {
 };
 
 // Returns when each peer has the sum of the others' values, given when each has its own.
-std::vector<Time> ends_of_stages(const std::vector<Time>& contributed, Duration latency) {
+std::vector<Time> ends_of_stages(const std::vector<Time>& contributed, const Delay& latency, Random& random) {
   const std::size_t peers = contributed.size();
   std::vector<Time> summed = contributed;
   for (const StageRoute& stage : reduction_stages(peers)) {
     const std::vector<Time> sent = summed;
     for (std::size_t rank = 0; rank < peers; ++rank)
-      summed[rank] = std::max(summed[rank], sent[(rank + peers - stage.distance) % peers] + latency);
+      summed[rank] =
+          std::max(summed[rank], sent[(rank + peers - stage.distance) % peers] + latency.draw(random));
   }
   return summed;
 }
@@ -357,7 +358,6 @@ void EventStepClock::contribute(PeerId rank, TimedReduction& reduction) {
 // Call at the time of the last contribution.
 void EventStepClock::time_results(TimedReduction& reduction) {
   std::vector<Time>& times = reduction.times;
-  const Duration latency = control_.mean();
   switch (reduction.route) {
     case TimedReduction::Route::coordinator: {
       Time collected;
@@ -367,9 +367,9 @@ void EventStepClock::time_results(TimedReduction& reduction) {
         times[rank] = collected + draw_way_to_coordinator(rank);
       return;
     }
-    case TimedReduction::Route::stages: times = ends_of_stages(times, latency); return;
+    case TimedReduction::Route::stages: times = ends_of_stages(times, control_, random_); return;
     case TimedReduction::Route::requests:
-      for (Time& time : times) time = std::max(time + latency, queue_.now()) + latency;
+      for (Time& time : times) time = std::max(time + control_.mean(), queue_.now()) + control_.mean();
       return;
   }
 }

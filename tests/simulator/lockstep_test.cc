@@ -477,6 +477,7 @@ TEST(Lockstep, LeavesOtherRunsToTheEngine) {
   EXPECT_EQ(
       sim::obstacle_to_lockstep(setup_of({{"trainer.dimension", "1000000"}}, 8, "{nic_bandwidth: 5 Mbit/s}")),
       "the link is so slow that the plan may add fragments");
+  EXPECT_NE(sim::obstacle_to_lockstep(setup_of({}, 8, "{latency: 1 ms, control: 30 ms}")), "");
   const auto on_slow_links = [](const char* family) {
     const Sets sets = {{"algorithm", "d-psgd"}, {"topology.family", family}};
     return sim::obstacle_to_lockstep(setup_of(sets, 8, "{latency: 30 ms}"));

@@ -2,7 +2,8 @@
 
 trainer_state_proto = custom_target(input: 'trainer_state.proto', kwargs: compile_proto)
 
-# The forward pass, the backward pass and the optimizers are fully optimized.
+# The forward pass, the backward pass and the optimizers are fully optimized. A square root that sets errno
+# would keep AdamW's loop from being vectorized.
 trainer_loops_lib = static_library('gossamer_trainer_loops',
   'loop_rules.cc',
   'losses.cc',
@@ -11,7 +12,7 @@ trainer_loops_lib = static_library('gossamer_trainer_loops',
   'optimizer.cc',
   'quadratic.cc',
   trainer_state_proto[1],
-  dependencies: [kernels_dep, hwy_dep], override_options: unity)
+  cpp_args: '-fno-math-errno', dependencies: [kernels_dep, hwy_dep], override_options: unity)
 trainer_lib = static_library('gossamer_trainer',
   'averaged_buffers.cc',
   'batches.cc',

@@ -65,19 +65,6 @@ double bias_correction(double decay, std::uint64_t steps) {
   return 1 - std::pow(decay, static_cast<double>(steps));
 }
 
-// Returns how many times longer than DDP's the memory of Adam's second moment is.
-//
-// The averaged gradients of the warm-up are far smaller than local ones, and the longest memory would keep
-// them for hundreds of steps. A memory is therefore used only once the local steps can fill it. There are few
-// stages, because a compiled optimizer is compiled again for each beta2.
-double memory_factor(double beta2, double peers, std::optional<std::uint64_t> since_warm_up) {
-  if (!since_warm_up) return peers;
-  const double filled = static_cast<double>(*since_warm_up) * (1 - beta2);
-  for (const double factor : {peers, std::sqrt(peers)})
-    if (filled >= factor) return factor;
-  return 1;
-}
-
 // The sampled elements of all tensors together.
 std::size_t total_sample_size(std::size_t model_size) {
   constexpr std::size_t kElementsPerValue = 512;
@@ -179,7 +166,7 @@ double ShadowOptimizer::mean_ratio(double peers) const {
 Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
                                          const Normalization& normalization, std::size_t peers,
                                          std::uint64_t unobserved, double spike_share,
-                                         std::optional<std::uint64_t> since_warm_up) const {
+                                         std::optional<double> memory) const {
   const auto n = static_cast<double>(peers);
   const double beta2 = normalization.second_moment;
   // The mean covers the tensors of all groups, and only a spike or a tensor without a ratio needs it.
@@ -190,8 +177,7 @@ Multipliers ShadowOptimizer::multipliers(std::span<const std::uint32_t> keys,
   double usual_ratio = 1;
   if (spike_share > 0 || std::ranges::any_of(keys, is_unmeasured)) usual_ratio = mean_ratio(n);
   double usual_beta2 = beta2;
-  if (normalization.adam && !is_stale(keys))
-    usual_beta2 = 1 - ((1 - beta2) / memory_factor(beta2, n, since_warm_up));
+  if (normalization.adam && !is_stale(keys)) usual_beta2 = 1 - ((1 - beta2) / memory.value_or(n));
   Multipliers result{.second_moment = usual_beta2, .usual_second_moment = usual_beta2};
   if (normalization.adam && spike_share > 0) {
     // The ratios are a few steps late. They stay right if a spike adds ratio^2 times as much to the second

@@ -100,10 +100,10 @@ class ShadowOptimizer final : public Reducible {
   // Returns the settings for an update of the tensors `keys` with local gradients, in a run with `peers`
   // members. `unobserved` is the number of earlier updates that have not reached observe() yet. If clipping
   // has measured a spike, `spike_share` is the squared norm of the mean gradient over that of this peer's.
-  // `since_warm_up` counts the earlier steps with local gradients, if averaged ones have preceded them.
+  // Adam's second moment remembers `memory` times as many steps as DDP's, by default `peers` times.
   Multipliers multipliers(std::span<const std::uint32_t> keys, const Normalization& normalization,
                           std::size_t peers, std::uint64_t unobserved, double spike_share = 0,
-                          std::optional<std::uint64_t> since_warm_up = {}) const;
+                          std::optional<double> memory = {}) const;
   // Records an update that had the settings `used`. `averaged` is true if its gradient was the mean over all
   // peers. Values that are not finite count as zeros.
   void observe(const TensorSample& sample, const Normalization& normalization, const Multipliers& used,

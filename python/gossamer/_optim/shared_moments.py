@@ -1,4 +1,4 @@
-"""Gives the C++ ``UpdateRule`` access to Adam's second moments, which it shares if the shards are skewed."""
+"""Gives the C++ ``UpdateRule`` access to Adam's second moments, which some runs share."""
 
 import torch
 from torch import Tensor

@@ -66,14 +66,24 @@ double UpdateRule::share_factor(const ScaledUpdate& update) {
   if (host_.optimizer_average_due()) remembered.reset_to_mean();  // the previous step has ended with that
   const double power = update.is_averaged ? 1 / static_cast<double>(host_.member_count()) : 1;
   remembered.add(host_.steps() + 1, weight, power, update.multipliers.second_moment);
-  if (shares_moments(update) && statistics_.lr_scale().shadow().is_skewed()) remembered.reset_to_mean();
+  if (shares_moments(update)) remembered.reset_to_mean();
   return remembered.factor();
 }
 
-// Whether the second moments of this update are shared if the shards are skewed.
+bool UpdateRule::can_share_moments() const {
+  return host_.config().mixing.optimizer_state_every == 0 && has_aligned_samples(host_.schedule());
+}
+
+// It depends on the size of the run, and not on its current members, whom the peers may count differently.
+bool UpdateRule::always_shares_moments() const {
+  constexpr std::size_t kMinPeers = 64;
+  return host_.config().topology.regular_peers() >= kMinPeers && can_share_moments() &&
+         waits_for_tuned_hops(host_.planned_options());
+}
+
 bool UpdateRule::shares_moments(const ScaledUpdate& update) const {
-  const bool is_configured = host_.config().mixing.optimizer_state_every > 0;
-  return update.replaces_beta2() && !is_configured && has_aligned_samples(host_.schedule());
+  if (!update.replaces_beta2() || !can_share_moments()) return false;
+  return statistics_.lr_scale().shadow().is_skewed() || always_shares_moments();
 }
 
 bool UpdateRule::measures_multipliers() const { return !fixed_lr_scale() && nominal_lr_scale() > 1; }
@@ -82,12 +92,23 @@ bool UpdateRule::measures_local_gradients() const {
   return measures_multipliers() && !host_.in_exact_start();
 }
 
-// This follows from the step, so it also holds for a job that resumes and for a peer that joins.
-std::optional<std::uint64_t> UpdateRule::steps_since_warm_up() const {
+// Returns how many times longer than DDP's the memory of Adam's second moment is. This follows from the step,
+// so it also holds for a job that resumes and for a peer that joins.
+double UpdateRule::moment_memory(double beta2) const {
+  const auto peers = static_cast<double>(host_.member_count());
+  // Shared moments need no long memory, but a peer's own gradients must not replace them between two turns.
+  if (always_shares_moments()) return std::sqrt(peers);
+
   const ExchangeOptions& options = host_.planned_options();
   const std::uint64_t warm_up = options.synchronization.exact_steps;
-  if (!options.tuned || options.keeps_first_rule || warm_up == 0) return std::nullopt;
-  return host_.steps() - std::min(host_.steps(), warm_up);
+  if (!options.tuned || options.keeps_first_rule || warm_up == 0) return peers;
+  // The averaged gradients of the warm-up are far smaller than local ones, and the longest memory would keep
+  // them for hundreds of steps. A memory is therefore used only once the local steps can fill it. There are
+  // few stages, because a compiled optimizer is compiled again for each beta2.
+  const double filled = static_cast<double>(host_.steps() - std::min(host_.steps(), warm_up)) * (1 - beta2);
+  for (const double factor : {peers, std::sqrt(peers)})
+    if (filled >= factor) return factor;
+  return 1;
 }
 
 ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys,
@@ -103,9 +124,9 @@ ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<s
   if (!update.is_averaged) {
     if (update.needs_samples) {
       const ShadowOptimizer& shadow = statistics_.lr_scale().shadow();
-      update.multipliers =
-          shadow.multipliers(update.keys, normalization, host_.member_count(), statistics_.update_delay(),
-                             statistics_.spike_share(update.tensors), steps_since_warm_up());
+      update.multipliers = shadow.multipliers(
+          update.keys, normalization, host_.member_count(), statistics_.update_delay(),
+          statistics_.spike_share(update.tensors), moment_memory(normalization.second_moment));
     } else {
       update.multipliers.lr_scale = fixed_lr_scale().value_or(1);
     }
@@ -138,15 +159,13 @@ Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) 
 }
 
 Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
+  if (update.replaces_beta2() && can_share_moments()) has_sharing_remedy_ = true;
   if (!shares_moments(update)) return MomentWork();
-  can_share_moments_ = true;
-  LrScaleEstimator& estimator = statistics_.lr_scale();
-  if (!estimator.shadow().is_skewed()) return MomentWork();
 
   GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
   const SynchronizationOptions schedule = host_.schedule();
   const std::uint64_t step = host_.steps() + 1;
-  if (!std::exchange(has_announced_sharing_, true) && host_.reports_for_run()) {
+  if (!always_shares_moments() && !std::exchange(has_announced_sharing_, true) && host_.reports_for_run()) {
     host_.log().info(
         "the peers' updates have agreed poorly with DDP's, as with skewed shards\n"
         "from step {} on, they share Adam's second moments every {} steps, in the background",
@@ -159,8 +178,8 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
           "sends more per step",
           schedule.fragments);
   }
-  return estimator.moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),
-                                       schedule.exchanges_after(step) ? period : 0);
+  return statistics_.lr_scale().moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),
+                                                    schedule.exchanges_after(step) ? period : 0);
 }
 
 // It depends on the size of the run, and not on its current members, whom the peers may count differently.
@@ -217,11 +236,10 @@ std::optional<UpdateReport> UpdateRule::report() {
   if (!host_.reports_for_run()) return result;
   result.warning = shadow.take_spike_warning();
   if (result.warning) return result;
-  if (const std::optional<std::string> finding = shadow.take_agreement_warning(can_share_moments_)) {
+  if (const std::optional<std::string> finding = shadow.take_agreement_warning(has_sharing_remedy_)) {
     const RunConfig& config = host_.config();
     std::vector<Remedy> candidates;
-    if (config.mixing.optimizer_state_every == 0 && has_aligned_samples(host_.schedule()))
-      candidates.push_back(set_key("mixing.optimizer_state_every", "10"));
+    if (can_share_moments()) candidates.push_back(set_key("mixing.optimizer_state_every", "10"));
     candidates.push_back(set_key("algorithm", "all-reduce"));
     result.warning =
         *finding + "; " + recommend(config, "give every peer a random sample of all data", candidates);

@@ -15,7 +15,8 @@
 //   Damping         shortens an update in the direction in which a delayed exchange makes it overshoot.
 //   Lookahead       sends the model that the momentum predicts for the time when the exchange is applied.
 //   Momentum split  applies part of the momentum after the averaging; see momentum_split().
-//   Moment sharing  averages Adam's second moments if the peers' data differ; see take_moment_work().
+//   Moment sharing  averages Adam's second moments if the peers are many or their data differ; see
+//                   take_moment_work().
 //
 // The caller runs the optimizers. C++ callers use this class through VectorUpdate, and Python callers through
 // python/bind_update_rule.cc. A training step looks like this:
@@ -151,8 +152,9 @@ class UpdateRule {
   // Returns what to do with Adam's second moments now that `update` has been made and observed. Unless its
   // `tensors` are empty, the caller must run the work, and pass its results to observe_moments().
   //
-  // There is work only in a synchronous run without `mixing.optimizer_state_every`, once the agreement with
-  // DDP has stayed poor. The run logs when that begins. See gossip/update/moment_sharing.h.
+  // There is work only in a synchronous run without `mixing.optimizer_state_every`: if many peers take
+  // blocking hops, or once the agreement with DDP has stayed poor, which the run logs. See
+  // gossip/update/moment_sharing.h.
   Result<MomentWork> take_moment_work(const ScaledUpdate& update);
 
   // A GPU may still be writing the `results`; see update_statistics.h.
@@ -202,7 +204,9 @@ class UpdateRule {
 
  private:
   bool measures_multipliers() const;
-  std::optional<std::uint64_t> steps_since_warm_up() const;
+  double moment_memory(double beta2) const;
+  bool can_share_moments() const;
+  bool always_shares_moments() const;
   bool shares_moments(const ScaledUpdate& update) const;
   double share_factor(const ScaledUpdate& update);
   Result<std::uint64_t> moment_period();
@@ -215,7 +219,7 @@ class UpdateRule {
 
   MomentSchedule moment_schedule_;
   std::optional<double> payload_bytes_;  // of all tensors, for one neighbour
-  bool can_share_moments_ = false;       // the run, the caller and one of its optimizers support it
+  bool has_sharing_remedy_ = false;      // the run, the caller and one of its optimizers support it
   bool has_announced_sharing_ = false;
 };
 

@@ -1,4 +1,4 @@
-"""A run whose agreement with DDP stays poor shares Adam's second moments."""
+"""A run shares Adam's second moments if it has many peers, or if its agreement with DDP stays poor."""
 
 import pytest
 import torch
@@ -161,3 +161,35 @@ def test_gpu_matches_the_cpu():
         return weights.mean(), squares.mean().log()
 
     assert_close(launch(run, 2, "cuda"), launch(run, 2, "cpu"), 0.01)
+
+
+MANY_PEERS = 64
+
+
+def test_many_peers_learn_the_frequencies_of_rare_classes():
+    """A peer sees most classes in few steps. Its own second moments would make these count for too little."""
+    steps, frequencies = 200, torch.arange(1.0, 129).reciprocal().log().softmax(0)
+    labels = torch.multinomial(
+        frequencies, steps * MANY_PEERS, True, generator=torch.Generator().manual_seed(0)
+    )
+    data = torch.ones(len(labels), 1), labels
+    model = nn.Linear(1, len(frequencies), bias=False)
+    nn.init.zeros_(model.weight)
+    task = gossamer.Task(model, nn.functional.cross_entropy, data, data)
+    optimizer = {"name": "adamw", "learning_rate": 0.1, "betas": [0.9, 0.95]}
+    trainer = {"steps": steps, "batch_size": 1, "optimizer": optimizer, "schedule": {"kind": "cosine"}}
+    results = gossamer.simulate(task, MANY_PEERS, trainer=trainer, report={"interval_steps": 100})
+
+    # All-reduce ends 0.004 above the entropy of the labels, and peers that share nothing 0.45.
+    entropy = torch.special.entr(labels.bincount() / len(labels)).sum().item()
+    assert results.runs.test_loss.item() == pytest.approx(entropy, abs=0.01)
+
+
+@pytest.mark.long
+def test_many_peers_resume_bitwise_while_they_share(tmp_path):
+    def run(steps, **arguments):
+        params = {"steps": steps, "exact_steps": 3, **arguments}
+        return gossamer.simulate(fit, MANY_PEERS, params=params).values
+
+    run(9, directory=tmp_path)
+    assert_identical(run(24, directory=tmp_path), run(24))

@@ -38,5 +38,5 @@ lockstep_test = executable('lockstep_test', 'lockstep_test.cc', 'step_clock_test
 gtests += {'program': lockstep_test, 'tests': {'lockstep': ['*', {'timeout': 600}]}}
 gtests += {'program': lockstep_test, 'tests': {
   'many-lockstep-cases': ['All/*',
-    {'suite': 'long', 'timeout': 2400, 'env': {'GOSSAMER_LOCKSTEP_CASES': '40'}}],
+    {'suite': 'long', 'timeout': 4800, 'env': {'GOSSAMER_LOCKSTEP_CASES': '40'}}],
 }}

@@ -151,7 +151,7 @@ class LrScale(Estimator):
                 running.measurements.append(_Measurement(scaled, states, gradients, traits.is_adam(unit[0])))
             for group in unit:
                 if not (update.is_compiled and can_scale_afterwards(update, traits, group)):
-                    running.overrides += _exact_settings(group, traits, scaled, update.peers)
+                    running.overrides += _exact_settings(group, traits, scaled)
                 elif scaled.lr_scale != 1 or scaled.beta2 is not None:
                     running.overrides += _constant_settings(group, traits, scaled, update.peers)
                     running.late_scales.append(LateScale(update, traits, group, scaled))
@@ -344,14 +344,12 @@ class AdagradSums(Estimator):
             total.sub_(offset)
 
 
-def _exact_settings(
-    group: dict[str, Any], traits: Traits, scaled: ScaledUpdate, peers: float
-) -> list[_Override]:
+def _exact_settings(group: dict[str, Any], traits: Traits, scaled: ScaledUpdate) -> list[_Override]:
     overrides = []
     if scaled.beta2 is not None:
         beta2 = scaled.beta2
-        if traits.compiled:
-            beta2 = _coarse_beta2(beta2, traits.second_moment_of(group), peers)
+        if traits.compiled and beta2 != scaled.usual_beta2:
+            beta2 = _coarse_beta2(beta2, traits.second_moment_of(group))
         overrides.append(_replace_beta2(group, beta2, scaled.lr_scale))
     return overrides + _scale_group(group, traits, scaled.lr_scale)
 
@@ -382,11 +380,9 @@ def _scale_group(group: dict[str, Any], traits: Traits, scale: float) -> list[_O
     return [_Override(group, key, value, scale) for key, value in scaled.items()]
 
 
-def _coarse_beta2(value: float, original: float, peers: float) -> float:
+def _coarse_beta2(value: float, original: float) -> float:
     """Rounds the beta2 of a gradient spike to one of a few values, because each costs a compilation."""
     weight = (1 - value) / (1 - original)
-    if value == original or math.isclose(weight, 1 / peers):
-        return value
     return max(1 - (1 - original) * 2.0 ** round(math.log2(weight)), 0.0)
 
 

@@ -17,10 +17,11 @@ namespace gossamer {
 // Adds the factors of `matrix` to `sums`, which must not be negative.
 void add_moment_factors(Stream& stream, const device::MomentMatrix& matrix, std::span<float> sums);
 
-// Adds `correction` to the factors of `matrix`, and replaces the matrix by their approximation. No factor and
-// no element falls below `min_share` of its value. A matrix that is not finite stays as it is, and so does an
-// element that would overflow. Overwrites `correction`.
+// Adds `correction` to the factors of `matrix`, and overwrites `correction`. If `scratch` is empty, the new
+// approximation replaces the matrix. Otherwise, each element keeps its ratio to the approximation, except in
+// a row or column of zeros, which is replaced. No factor and no element falls below `min_share` of its value.
+// A matrix that is not finite stays as it is, and so does an element that would overflow.
 void correct_moment_factors(Stream& stream, const device::MomentMatrix& matrix, std::span<float> correction,
-                            float min_share);
+                            float min_share, std::span<float> scratch);
 
 }  // namespace gossamer

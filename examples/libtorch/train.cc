@@ -114,6 +114,15 @@ void update(gossamer::Peer& peer, const Network& network, torch::optim::AdamW& o
   // Lets end_step() damp the update, and send the weights that the momentum predicts.
   peer.begin_update(kBeta1, kLearningRate * kWeightDecay);
   optimizer.step();
+
+  // Without this, rare classes and tokens would count for too little on many peers.
+  std::vector<void*> second_moments;
+  for (const torch::Tensor& parameter : network.parameters()) {
+    auto& state =
+        static_cast<torch::optim::AdamWParamState&>(*optimizer.state().at(parameter.unsafeGetTensorImpl()));
+    second_moments.push_back(state.exp_avg_sq().data_ptr());
+  }
+  peer.share_second_moments(second_moments);
 }
 
 void train(const std::string& images_path, const std::string& labels_path, const std::string& checkpoint_dir,

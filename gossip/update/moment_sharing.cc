@@ -35,6 +35,10 @@ device::MomentMatrix moment_matrix(const VectorSegment& tensor, const MomentBloc
           block.columns};
 }
 
+std::size_t scratch_size(const MomentBlock& block, MomentCorrection correction) {
+  return correction == MomentCorrection::rescale ? block.factors() : 0;
+}
+
 }  // namespace
 
 MomentSchedule::MomentSchedule(std::span<const ParameterTensor> tensors, std::size_t replica,
@@ -81,9 +85,12 @@ void MomentWork::run(Stream& stream, std::span<const VectorSegment> moments, std
                  "the operands do not match the work");
   std::size_t next = result_size;
   for (const Task& task : corrections) {
+    const std::size_t factors = task.block.factors();
+    const std::size_t scratch = scratch_size(task.block, correction);
     correct_moment_factors(stream, moment_matrix(moments[task.operand], task.block),
-                           values.subspan(next, task.block.factors()), task.min_share);
-    next += task.block.factors();
+                           values.subspan(next, factors), task.min_share,
+                           values.subspan(next + factors, scratch));
+    next += factors + scratch;
   }
   next = 0;
   for (const Task& task : measurements) {
@@ -94,8 +101,10 @@ void MomentWork::run(Stream& stream, std::span<const VectorSegment> moments, std
 }
 
 MomentWork MomentSharing::take_work(const MomentSchedule& schedule, const ScaledUpdate& update,
-                                    std::uint64_t exchange, std::uint64_t period) {
+                                    std::uint64_t exchange, std::uint64_t period,
+                                    MomentCorrection correction) {
   MomentWork work;
+  work.correction = correction;
   for (std::size_t i = 0; i < update.tensors.size(); ++i) {
     const std::vector<MomentBlock>& blocks = schedule.blocks(update.tensors[i]);
     bool is_needed = false;
@@ -112,8 +121,8 @@ MomentWork MomentSharing::take_work(const MomentSchedule& schedule, const Scaled
       // An exact mean could not be smaller. This bounds the update of a weight that the factors fit badly.
       task.min_share = 1 / static_cast<float>(due.mapped().peers);
       work.corrections.push_back(task);
-      const std::span<const float> correction = due.mapped().values.span;
-      work.workspace.insert(work.workspace.end(), correction.begin(), correction.end());
+      work.workspace.append_range(due.mapped().values.span);
+      work.workspace.resize(work.workspace.size() + scratch_size(task.block, correction));
       is_needed = true;
     }
     if (is_needed) work.tensors.push_back(update.tensors[i]);
@@ -212,8 +221,14 @@ void MomentSharing::update(std::span<const std::string> arrivals) {
   for (const std::string& message : arrivals) accept(message);
 }
 
+void MomentSharing::copy_from_replica(const MomentSharing& source) {
+  steps_per_turn_ = source.steps_per_turn_;
+  corrections_ = source.corrections_;
+}
+
 // All values are rounded to bfloat16 before their next use anyway.
 void MomentSharing::save(stored::MomentSharingState& to) const {
+  to.set_steps_per_turn(steps_per_turn_);
   to.set_current(encode(current_));
   to.set_previous(encode(previous_));
   to.set_ready(encode(ready_));
@@ -223,8 +238,9 @@ void MomentSharing::save(stored::MomentSharingState& to) const {
 }
 
 MomentSharing MomentSharing::load(const stored::MomentSharingState& from, bool own) {
-  if (!own) return {};
   MomentSharing loaded;
+  loaded.steps_per_turn_ = from.steps_per_turn();
+  if (!own) return loaded;
   loaded.current_ = decode(from.current());
   loaded.previous_ = decode(from.previous());
   loaded.ready_ = decode(from.ready());

@@ -1,17 +1,16 @@
-// Lets the peers of a synchronous run share Adam's second moments, which repairs skewed shards.
+// Lets the peers of a synchronous run share Adam's second moments.
 //
 // If each peer divides by its own second moments, the weight of its data in the mean update depends on the
-// size of its gradients. That bias vanishes once all peers divide by the same values, even approximate ones.
-// They therefore average only the *factors* of each matrix, which are the means of its rows and columns
-// (kernels/factored_moments.h), and replace the matrix by their product.
+// size of its gradients. That biases rare classes and tokens, and skewed shards. The bias vanishes once all
+// peers divide by about the same values. They therefore average only the *factors* of each matrix, which are
+// the means of its rows and columns (kernels/factored_moments.h); see MomentCorrection.
 //
 // Tensors are divided into *blocks* of rows, which take turns so that all steps send about the same:
 //
 //   1. After an update, a peer measures the factors of the blocks whose turn it is.
 //   2. An AsyncAllReduce sums them in the background (reducible.h).
 //   3. Some steps later, the peer adds the mean minus its own measurement to the block's current factors.
-//   That
-//      *correction* keeps the gradients of the steps in between, which the first moment still holds.
+//      That *correction* keeps the gradients of the steps in between, which the first moment still holds.
 //
 // A turn that is lost, as in a change of the membership, is not repeated. The processes of a node that each
 // hold the whole optimizer divide the first two stages among them, and all apply the same corrections.
@@ -73,6 +72,12 @@ class MomentSchedule {
   std::size_t factor_count_ = 0;
 };
 
+// How a block gets its corrected factors.
+enum class MomentCorrection : std::uint8_t {
+  rescale,  // each element keeps its ratio to their product, which is all that Adam has over Adafactor
+  replace,  // by their product, for skewed shards, where those ratios differ between the peers too
+};
+
 // What to do with the second moments after one update.
 struct MomentWork {
   struct Task {
@@ -85,8 +90,9 @@ struct MomentWork {
   std::vector<std::uint32_t> tensors;  // whose second moments run() needs; empty if there is nothing to do
   std::vector<Task> corrections;
   std::vector<Task> measurements;
+  MomentCorrection correction = MomentCorrection::rescale;
   // The initial contents of the workspace: `result_size` zeros for the measurements, and then the
-  // corrections.
+  // corrections. One that rescales is followed by as much scratch space.
   std::vector<float> workspace;
   std::size_t result_size = 0;
 
@@ -98,14 +104,19 @@ struct MomentWork {
 class MomentSharing final : public Reducible {
  public:
   // Returns the work that follows `update`, which the caller must run. If `period` is 0, it measures nothing.
-  // See MomentSchedule::has_turn() for the last two arguments.
+  // See MomentSchedule::has_turn() for `exchange` and `period`.
   MomentWork take_work(const MomentSchedule& schedule, const ScaledUpdate& update, std::uint64_t exchange,
-                       std::uint64_t period);
+                       std::uint64_t period, MomentCorrection correction);
   // Takes the first `work.result_size` values of the workspace. They are read in the next step's
   // end_updates().
   void observe(const MomentWork& work, const HostValues& results);
   // Call once per step, when its optimizers are done.
   void end_updates();
+
+  // The steps from one turn of a block to its next, or 0 if the caller has never offered its second moments.
+  // The update rule needs it before the first update of a resumed job, so it is part of the state.
+  std::uint64_t steps_per_turn() const { return steps_per_turn_; }
+  void set_steps_per_turn(std::uint64_t steps) { steps_per_turn_ = steps; }
 
   // See Reducible.
   void publish(std::uint64_t step, bool aligned) override;
@@ -120,11 +131,11 @@ class MomentSharing final : public Reducible {
   std::string arrivals() const { return encode(arrivals_); }
   void update(std::span<const std::string> arrivals);
   // For a process that has taken over the optimizer state of another replica.
-  void copy_corrections(const MomentSharing& source) { corrections_ = source.corrections_; }
+  void copy_from_replica(const MomentSharing& source);
 
   // The results of observe() must be complete.
   void save(stored::MomentSharingState& to) const;
-  // `own` is false for the state of another peer or run, all of which is dropped.
+  // `own` is false for the state of another peer or run, whose factors are dropped.
   static MomentSharing load(const stored::MomentSharingState& from, bool own);
 
  private:
@@ -136,6 +147,8 @@ class MomentSharing final : public Reducible {
 
   static std::string encode(const Blocks& blocks);
   static Blocks decode(std::string_view bytes);
+
+  std::uint64_t steps_per_turn_ = 0;
 
   // A block passes through these in order.
   Blocks current_;   // measured in this step

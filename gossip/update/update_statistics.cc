@@ -172,7 +172,7 @@ Result<> UpdateStatistics::load_from_node(const StateReader& from) {
   // Each process samples other elements, so this one keeps its shadow. It must still count the updates,
   // because the processes gather their statistics only once there has been one.
   estimator->shadow() = std::move(lr_scale_.shadow());
-  lr_scale_.moments().copy_corrections(estimator->moments());
+  lr_scale_.moments().copy_from_replica(estimator->moments());
   estimator->moments() = std::move(lr_scale_.moments());
   lr_scale_ = std::move(*estimator);
   for (const UpdateObservation& update : updates)

@@ -221,13 +221,12 @@ class GOSSAMER_EXPORT Peer {
   void begin_update(double momentum, double decay = 0, bool nesterov = false,
                     const std::vector<std::size_t>& frozen = {});
 
-  /// Lets a synchronous run repair skewed shards. Once the peers' updates have agreed poorly with that of
-  /// averaged gradients, it averages Adam's second moments in the background, and logs that. Until then, this
-  /// method does nothing. Call it after each update that has used adam_settings(), on all peers or none.
+  /// Lets a synchronous run average Adam's second moments approximately, in the background. That lowers the
+  /// loss on many peers and with skewed shards. Call it after each update that has used adam_settings(), on
+  /// all peers or none.
   ///
   /// @param second_moments One contiguous array for each of Model::parameters, with its shape. They are
-  /// changed in
-  ///     place, for which the call waits for the GPU.
+  ///     changed in place, for which the call waits for the GPU.
   /// @param type The floating-point type of all arrays.
   void share_second_moments(const std::vector<void*>& second_moments, DataType type = DataType::float32);
 

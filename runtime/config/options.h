@@ -216,8 +216,8 @@ struct ExchangeOptions {
   // Only in a simulation: the model for which the trained one stands, and whose buffer plan it follows.
   std::shared_ptr<const Layout> emulated_model;
   OpenChoices open;
-  // Set by a session's planner for a job that was first saved before Adam forgot the exact start and blocking
-  // hops were damped. Its saved state and its further steps depend on that.
+  // Set by a session's planner for a job that was first saved before unskewed peers shared Adam's second
+  // moments and blocking hops were damped. Its saved state and its further steps depend on that.
   bool keeps_first_rule = false;
   // If this is not empty, the plan takes its fragments from here instead of from measurements. The first
   // entry is that of round 0.

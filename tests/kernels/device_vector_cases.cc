@@ -629,7 +629,7 @@ std::string check_damping(DeviceStream& stream) {
 }
 
 // Returns a corrected matrix, followed by its factors.
-std::vector<float> correct_some_moments(Stream& stream, FloatType type) {
+std::vector<float> correct_some_moments(Stream& stream, FloatType type, bool rescales) {
   constexpr std::size_t kRows = 5;
   constexpr std::size_t kColumns = 71;
   constexpr std::size_t kSize = kRows * kColumns;
@@ -638,11 +638,12 @@ std::vector<float> correct_some_moments(Stream& stream, FloatType type) {
   for (std::size_t i = kSize; i < values.size(); ++i) values[i] -= 1;
   Buffer<float> staging(&stream, values.size());
   Buffer<float> memory(&stream, kSize);
+  Buffer<float> scratch(&stream, kRows + kColumns);
   from_host<float>(&stream, values, staging.span());
   const VectorSegment segment[] = {{memory.span().data(), 0, kSize, type}};
   write_view(stream, staging.span().first(kSize), VectorView(segment));
   correct_moment_factors(stream, {segment[0].data, type, kRows, kColumns}, staging.span().subspan(kSize),
-                         0.25f);
+                         0.25f, rescales ? scratch.span() : std::span<float>());
   read_view(stream, VectorView(segment), staging.span().first(kSize));
   const OnHost<float> results(&stream, staging.span());
   must(stream.finish());
@@ -653,7 +654,9 @@ std::string check_factored_moments(DeviceStream& stream) {
   Stream host;
   std::string found;
   for (const FloatType type : {FloatType::fp32, FloatType::bf16, FloatType::fp16})
-    found += difference("moments", correct_some_moments(stream, type), correct_some_moments(host, type));
+    for (const bool rescales : {false, true})
+      found += difference("moments", correct_some_moments(stream, type, rescales),
+                          correct_some_moments(host, type, rescales));
   return found;
 }
 

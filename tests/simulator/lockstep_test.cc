@@ -392,7 +392,7 @@ TEST(Lockstep, WarmUpSumsLargeGradientsLikeTheEngine) {
                                   3));
 }
 
-// The second moments are shared only once the agreement with DDP has stayed poor.
+// The second moments are rescaled at first, and replaced once the agreement with DDP has stayed poor.
 TEST(Lockstep, SharesSecondMomentsLikeTheEngine) {
   const Sets skewed = joined({kAdamW, {{"trainer.heterogeneity", "10"}, {"trainer.steps", "200"}}});
   expect_equal_results(setup_of(skewed, 4));

@@ -3,7 +3,7 @@
 //
 //   - an AsyncAllReduce of the batch statistics, for clipping and token counts;
 //   - an AsyncAllReduce of gradient samples, for the learning-rate multipliers;
-//   - an AsyncAllReduce of second moments, which is silent unless the shards are skewed;
+//   - an AsyncAllReduce of the factors of Adam's second moments;
 //   - an AsyncAllReduce of further samples, for the gradient norms that a script measures;
 //   - a NormExchange, for gradient spikes;
 //   - usage samples, which say which parameters and rows had gradients. This class sends them itself.

@@ -74,16 +74,14 @@ bool UpdateRule::can_share_moments() const {
   return host_.config().mixing.optimizer_state_every == 0 && has_aligned_samples(host_.schedule());
 }
 
-// It depends on the size of the run, and not on its current members, whom the peers may count differently.
-bool UpdateRule::always_shares_moments() const {
-  constexpr std::size_t kMinPeers = 64;
-  return host_.config().topology.regular_peers() >= kMinPeers && can_share_moments() &&
-         waits_for_tuned_hops(host_.planned_options());
+bool UpdateRule::shares_without_skew() const {
+  const ExchangeOptions& options = host_.planned_options();
+  return options.tuned && !options.keeps_first_rule && steps_per_turn() > 0;
 }
 
 bool UpdateRule::shares_moments(const ScaledUpdate& update) const {
   if (!update.replaces_beta2() || !can_share_moments()) return false;
-  return statistics_.lr_scale().shadow().is_skewed() || always_shares_moments();
+  return statistics_.lr_scale().shadow().is_skewed() || shares_without_skew();
 }
 
 bool UpdateRule::measures_multipliers() const { return !fixed_lr_scale() && nominal_lr_scale() > 1; }
@@ -92,23 +90,20 @@ bool UpdateRule::measures_local_gradients() const {
   return measures_multipliers() && !host_.in_exact_start();
 }
 
-// Returns how many times longer than DDP's the memory of Adam's second moment is. This follows from the step,
-// so it also holds for a job that resumes and for a peer that joins.
+// Returns how many times longer than DDP's the memory of Adam's second moment is. With the number of peers, a
+// peer remembers as many samples as DDP. Early in a run, such a memory would mostly hold the first gradients,
+// which are unlike the later ones. Shared moments can forget those sooner, as long as a peer's own gradients
+// do not replace them between two turns. There are only two values, because a compiled optimizer is compiled
+// again for each beta2.
 double UpdateRule::moment_memory(double beta2) const {
+  constexpr double kMinRememberedTurns = 3;
   const auto peers = static_cast<double>(host_.member_count());
-  // Shared moments need no long memory, but a peer's own gradients must not replace them between two turns.
-  if (always_shares_moments()) return std::sqrt(peers);
-
-  const ExchangeOptions& options = host_.planned_options();
-  const std::uint64_t warm_up = options.synchronization.exact_steps;
-  if (!options.tuned || options.keeps_first_rule || warm_up == 0) return peers;
-  // The averaged gradients of the warm-up are far smaller than local ones, and the longest memory would keep
-  // them for hundreds of steps. A memory is therefore used only once the local steps can fill it. There are
-  // few stages, because a compiled optimizer is compiled again for each beta2.
-  const double filled = static_cast<double>(host_.steps() - std::min(host_.steps(), warm_up)) * (1 - beta2);
-  for (const double factor : {peers, std::sqrt(peers)})
-    if (filled >= factor) return factor;
-  return 1;
+  if (!can_share_moments() || !shares_without_skew()) return peers;
+  const double ddp_steps = 1 / (1 - beta2);
+  const bool is_early = static_cast<double>(host_.steps()) < peers * ddp_steps;
+  const bool spans_turns =
+      std::sqrt(peers) * ddp_steps >= kMinRememberedTurns * static_cast<double>(steps_per_turn());
+  return is_early && spans_turns ? std::sqrt(peers) : peers;
 }
 
 ScaledUpdate UpdateRule::scale(std::vector<std::uint32_t> tensors, std::vector<std::uint32_t> keys,
@@ -159,17 +154,21 @@ Result<> UpdateRule::observe(const ScaledUpdate& update, UpdateSamples samples) 
 }
 
 Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
-  if (update.replaces_beta2() && can_share_moments()) has_sharing_remedy_ = true;
-  if (!shares_moments(update)) return MomentWork();
+  if (!update.needs_samples || !update.normalization.adam || !can_share_moments()) return MomentWork();
 
   GOSSAMER_TRY_ASSIGN(const std::uint64_t period, moment_period());
   const SynchronizationOptions schedule = host_.schedule();
+  MomentSharing& sharing = statistics_.lr_scale().moments();
+  sharing.set_steps_per_turn(period * schedule.local_steps);
+  if (!shares_moments(update)) return MomentWork();
+
   const std::uint64_t step = host_.steps() + 1;
-  if (!always_shares_moments() && !std::exchange(has_announced_sharing_, true) && host_.reports_for_run()) {
+  const bool is_skewed = statistics_.lr_scale().shadow().is_skewed();
+  if (is_skewed && !std::exchange(has_announced_skew_, true) && host_.reports_for_run()) {
     host_.log().info(
         "the peers' updates have agreed poorly with DDP's, as with skewed shards\n"
-        "from step {} on, they share Adam's second moments every {} steps, in the background",
-        step, period * schedule.local_steps);
+        "from step {} on, they replace Adam's second moments with a common estimate every {} steps",
+        step, steps_per_turn());
     if (schedule.fragments > 1 && schedule.local_steps == 1)
       host_.log().warn(
           "the peers' shards seem to be skewed, and {} fragments then cost far more quality than with "
@@ -178,8 +177,9 @@ Result<MomentWork> UpdateRule::take_moment_work(const ScaledUpdate& update) {
           "sends more per step",
           schedule.fragments);
   }
-  return statistics_.lr_scale().moments().take_work(moment_schedule_, update, schedule.exchanges_in(step),
-                                                    schedule.exchanges_after(step) ? period : 0);
+  return sharing.take_work(moment_schedule_, update, schedule.exchanges_in(step),
+                           schedule.exchanges_after(step) ? period : 0,
+                           is_skewed ? MomentCorrection::replace : MomentCorrection::rescale);
 }
 
 // It depends on the size of the run, and not on its current members, whom the peers may count differently.
@@ -236,7 +236,8 @@ std::optional<UpdateReport> UpdateRule::report() {
   if (!host_.reports_for_run()) return result;
   result.warning = shadow.take_spike_warning();
   if (result.warning) return result;
-  if (const std::optional<std::string> finding = shadow.take_agreement_warning(has_sharing_remedy_)) {
+  const bool has_remedy = can_share_moments() && steps_per_turn() > 0;
+  if (const std::optional<std::string> finding = shadow.take_agreement_warning(has_remedy)) {
     const RunConfig& config = host_.config();
     std::vector<Remedy> candidates;
     if (can_share_moments()) candidates.push_back(set_key("mixing.optimizer_state_every", "10"));

@@ -15,8 +15,7 @@
 //   Damping         shortens an update in the direction in which a delayed exchange makes it overshoot.
 //   Lookahead       sends the model that the momentum predicts for the time when the exchange is applied.
 //   Momentum split  applies part of the momentum after the averaging; see momentum_split().
-//   Moment sharing  averages Adam's second moments if the peers are many or their data differ; see
-//                   take_moment_work().
+//   Moment sharing  averages Adam's second moments approximately; see take_moment_work().
 //
 // The caller runs the optimizers. C++ callers use this class through VectorUpdate, and Python callers through
 // python/bind_update_rule.cc. A training step looks like this:
@@ -152,9 +151,9 @@ class UpdateRule {
   // Returns what to do with Adam's second moments now that `update` has been made and observed. Unless its
   // `tensors` are empty, the caller must run the work, and pass its results to observe_moments().
   //
-  // There is work only in a synchronous run without `mixing.optimizer_state_every`: if many peers take
-  // blocking hops, or once the agreement with DDP has stayed poor, which the run logs. See
-  // gossip/update/moment_sharing.h.
+  // There is work only in a synchronous run without `mixing.optimizer_state_every`: with a tuned preset,
+  // or once the agreement with DDP has stayed poor, which the run logs. A caller that omits this call gets a
+  // longer memory from scale(). See gossip/update/moment_sharing.h.
   Result<MomentWork> take_moment_work(const ScaledUpdate& update);
 
   // A GPU may still be writing the `results`; see update_statistics.h.
@@ -206,7 +205,8 @@ class UpdateRule {
   bool measures_multipliers() const;
   double moment_memory(double beta2) const;
   bool can_share_moments() const;
-  bool always_shares_moments() const;
+  std::uint64_t steps_per_turn() const { return statistics_.lr_scale().moments().steps_per_turn(); }
+  bool shares_without_skew() const;
   bool shares_moments(const ScaledUpdate& update) const;
   double share_factor(const ScaledUpdate& update);
   Result<std::uint64_t> moment_period();
@@ -219,8 +219,7 @@ class UpdateRule {
 
   MomentSchedule moment_schedule_;
   std::optional<double> payload_bytes_;  // of all tensors, for one neighbour
-  bool has_sharing_remedy_ = false;      // the run, the caller and one of its optimizers support it
-  bool has_announced_sharing_ = false;
+  bool has_announced_skew_ = false;
 };
 
 }  // namespace gossamer

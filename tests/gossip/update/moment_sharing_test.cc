@@ -15,11 +15,13 @@ using Floats = std::vector<float>;
 // A peer with a matrix of 2 x 2 second moments.
 struct Member {
   Floats moments;
+  MomentCorrection correction = MomentCorrection::replace;
   MomentSharing sharing = {};
 
   void step(bool measures) {
     const ParameterTensor tensor{0, {2, 2}, 4};
-    MomentWork work = sharing.take_work({{&tensor, 1}, 0, 1}, {.tensors = {0}, .keys = {0}}, 0, measures);
+    MomentWork work =
+        sharing.take_work({{&tensor, 1}, 0, 1}, {.tensors = {0}, .keys = {0}}, 0, measures, correction);
     Stream stream;
     const VectorSegment segment{moments.data(), 0, moments.size()};
     work.run(stream, {&segment, work.tensors.size()}, work.workspace);
@@ -62,6 +64,25 @@ TEST(MomentSharing, FindsAMeanOfRankOneWithoutAPeerThatHasOverflowed) {
   EXPECT_EQ(own.moments, (Floats{1, 2, 3, 6}));
 }
 
+// The mean has rows of 4 and 16, and equal columns. A product of these factors would be {4, 4, 16, 16}.
+TEST(MomentSharing, RescalingKeepsWhatTheFactorsCannotExpress) {
+  Member own{{1, 3, 3, 1}, MomentCorrection::rescale};
+  own.send();
+  own.receive(Member{{6, 6, 30, 30}}.send());
+  EXPECT_EQ(own.moments, (Floats{2, 6, 24, 8}));
+}
+
+TEST(MomentSharing, RescalingFillsRowsAndColumnsThatHaveHadNoGradient) {
+  for (const Floats& moments : {Floats{0, 0, 2, 2}, Floats{0, 2, 0, 2}, Floats{0, 0, 0, 0}}) {
+    Floats others = {2, 4, 6, 12};
+    for (std::size_t i = 0; i < others.size(); ++i) others[i] -= moments[i];
+    Member own{moments, MomentCorrection::rescale};
+    own.send();
+    own.receive(Member{others}.send());
+    EXPECT_EQ(own.moments, (Floats{1, 2, 3, 6}));
+  }
+}
+
 // Otherwise, Adam would divide the first moment of that gradient by almost nothing.
 TEST(MomentSharing, KeepsAGradientThatArrivesDuringTheSum) {
   Member own{{1, 1, 0, 0}};
@@ -84,10 +105,12 @@ TEST(MomentSharing, SurvivesEveryChangedByte) {
     for (const int byte : {0, 1, 0x7f, 0xff}) {
       std::string message = valid;
       message[at] = static_cast<char>(byte);
-      Member own{{4, 4, 4, 4}};
-      own.send();
-      own.receive(MomentSharing::add(message, valid));
-      for (const float moment : own.moments) ASSERT_TRUE(std::isfinite(moment) && moment >= 1) << at;
+      for (const MomentCorrection correction : {MomentCorrection::rescale, MomentCorrection::replace}) {
+        Member own{{4, 4, 4, 4}, correction};
+        own.send();
+        own.receive(MomentSharing::add(message, valid));
+        for (const float moment : own.moments) ASSERT_TRUE(std::isfinite(moment) && moment >= 1) << at;
+      }
     }
   }
 }
@@ -113,7 +136,8 @@ TEST(MomentSchedule, MeasuresEveryElementOncePerPeriodWithinTheBudget) {
       const std::uint64_t period = schedule.period(peers, payload, 1);
       MomentSharing sharing;
       for (std::uint64_t exchange = 7; exchange < 7 + period; ++exchange) {
-        const MomentWork work = sharing.take_work(schedule, update, exchange, period);
+        const MomentWork work =
+            sharing.take_work(schedule, update, exchange, period, MomentCorrection::rescale);
         for (const MomentWork::Task& task : work.measurements)
           measured += task.block.rows * task.block.columns;
         sharing.observe(work, HostValues::of(work.workspace));

@@ -175,8 +175,7 @@ def true_multiplier(steps, peers, exact_steps):
         gradients = gradients_of_all_peers(step, peers)
         seen, beta2 = gradients.mean(0), 0.99
         if step >= exact_steps:
-            # After a warm-up, the first slower stage needs more steps of gossip than this run has.
-            seen, beta2 = gradients[0], 0.99 if exact_steps else 1 - 0.01 / peers
+            seen, beta2 = gradients[0], 1 - 0.01 / peers
         local, mean = beta2 * local + (1 - beta2) * seen**2, 0.99 * mean + 0.01 * gradients.mean(0) ** 2
     return (mean / (1 - 0.99**steps) / (local / (1 - beta2**steps))).mean() ** -0.5
 

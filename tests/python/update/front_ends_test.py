@@ -152,7 +152,7 @@ def test_measured_multipliers_agree(traces):
     """
     library, pytorch = traces("adamw", DEFAULT)
     numpy.testing.assert_allclose(library.norms, pytorch.norms, rtol=1e-5)
-    numpy.testing.assert_allclose(library.multipliers[:, :-1], pytorch.multipliers[:, 1:], rtol=0.1)
+    numpy.testing.assert_allclose(library.multipliers, pytorch.multipliers, rtol=0.1)
     numpy.testing.assert_allclose(library.multipliers[:, -11:-1], pytorch.multipliers[:, -10:], rtol=0.02)
     assert library.multipliers[:, -1].min() > 1.5
     assert largest_relative_distance(library, pytorch) < 0.03

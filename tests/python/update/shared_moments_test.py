@@ -1,4 +1,4 @@
-"""A run shares Adam's second moments if it has many peers, or if its agreement with DDP stays poor."""
+"""A synchronous run shares Adam's second moments, and replaces them if its agreement with DDP stays poor."""
 
 import pytest
 import torch
@@ -11,7 +11,7 @@ from torch import nn
 import gossamer
 
 SHAPE = 48, 64
-ANNOUNCEMENT = "share Adam's second moments"
+ANNOUNCEMENT = "replace Adam's second moments"
 
 
 class Distance(nn.Module):
@@ -72,7 +72,7 @@ def test_skewed_shards_reach_the_optimum_of_ddp(dtype, capfd):
     [{"is_skewed": False}, *long({"mixing": {"optimizer_state_every": 1000}}, {"algorithm": "ad-psgd"})],
     ids=str,
 )
-def test_other_runs_do_not_share(settings, capfd):
+def test_other_runs_do_not_replace_their_moments(settings, capfd):
     launch(lambda: fit(**settings), 2)
     assert ANNOUNCEMENT not in capfd.readouterr().out
 
@@ -163,33 +163,55 @@ def test_gpu_matches_the_cpu():
     assert_close(launch(run, 2, "cuda"), launch(run, 2, "cpu"), 0.01)
 
 
-MANY_PEERS = 64
-
-
-def test_many_peers_learn_the_frequencies_of_rare_classes():
+@pytest.mark.long_except("8-200-none", "32-200-delayed")
+@pytest.mark.parametrize("overlap", ["none", "delayed"])
+@pytest.mark.parametrize(("peers", "steps"), [(8, 200), (32, 200), (64, 200), (64, 1000)])
+def test_peers_learn_the_frequencies_of_rare_classes(peers, steps, overlap):
     """A peer sees most classes in few steps. Its own second moments would make these count for too little."""
-    steps, frequencies = 200, torch.arange(1.0, 129).reciprocal().log().softmax(0)
-    labels = torch.multinomial(
-        frequencies, steps * MANY_PEERS, True, generator=torch.Generator().manual_seed(0)
-    )
+    batch, frequencies = 64, torch.arange(1.0, 129).reciprocal().log().softmax(0)
+    labels = torch.multinomial(frequencies, steps * batch, True, generator=torch.Generator().manual_seed(0))
     data = torch.ones(len(labels), 1), labels
     model = nn.Linear(1, len(frequencies), bias=False)
     nn.init.zeros_(model.weight)
     task = gossamer.Task(model, nn.functional.cross_entropy, data, data)
     optimizer = {"name": "adamw", "learning_rate": 0.1, "betas": [0.9, 0.95]}
-    trainer = {"steps": steps, "batch_size": 1, "optimizer": optimizer, "schedule": {"kind": "cosine"}}
-    results = gossamer.simulate(task, MANY_PEERS, trainer=trainer, report={"interval_steps": 100})
+    trainer = {
+        "steps": steps,
+        "batch_size": batch // peers,
+        "optimizer": optimizer,
+        "schedule": {"kind": "cosine"},
+    }
+    results = gossamer.simulate(task, peers, trainer=trainer, overlap=overlap, report={"interval_steps": 100})
 
-    # All-reduce ends 0.004 above the entropy of the labels, and peers that share nothing 0.45.
+    # After 200 steps, all-reduce ends 0.005 above the entropy of the labels.
     entropy = torch.special.entr(labels.bincount() / len(labels)).sum().item()
-    assert results.runs.test_loss.item() == pytest.approx(entropy, abs=0.01)
+    assert results.runs.test_loss.item() == pytest.approx(entropy, abs=0.006)
 
 
-@pytest.mark.long
-def test_many_peers_resume_bitwise_while_they_share(tmp_path):
+def test_second_moments_keep_what_their_factors_cannot_express():
+    """The noise is a chessboard, so all rows and columns have the same mean."""
+    is_loud = (torch.arange(SHAPE[0])[:, None] + torch.arange(SHAPE[1])) % 2 == 0
+
+    def run():
+        model = nn.ParameterList([torch.zeros(SHAPE)])
+        optimizer = torch.optim.Adam(model.parameters(), betas=(0.9, 0.99))
+        with join(model, optimizer) as gossip:
+            generator = torch.Generator().manual_seed(gossip.rank)
+            for _ in gossip.steps(120):
+                model[0].grad = (1 + 2 * is_loud) * torch.randn(SHAPE, generator=generator)
+                optimizer.step()
+        return optimizer.state[model[0]]["exp_avg_sq"]
+
+    for squares in gossamer.simulate(run, 4).values:
+        assert squares[is_loud].mean() / squares[~is_loud].mean() == pytest.approx(9, rel=0.05)
+
+
+@pytest.mark.parametrize("peers", [3, *long(64)])
+def test_peers_resume_bitwise_while_they_rescale(peers, tmp_path):
     def run(steps, **arguments):
-        params = {"steps": steps, "exact_steps": 3, **arguments}
-        return gossamer.simulate(fit, MANY_PEERS, params=params).values
+        params = {"steps": steps, "exact_steps": 3, "is_skewed": False, **arguments}
+        return gossamer.simulate(fit, peers, params=params).values
 
-    run(9, directory=tmp_path)
-    assert_identical(run(24, directory=tmp_path), run(24))
+    for steps in 3, 9, 18, 21, 24:
+        run(steps, directory=tmp_path)
+    assert_identical(run(44, directory=tmp_path), run(44))

@@ -175,38 +175,46 @@ def test_only_the_update_sees_the_slow_second_moment():
         optimizer.register_step_pre_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
         optimizer.register_step_post_hook(lambda *_: seen.append(optimizer.state_dict()["param_groups"]))
         with gossamer.join(model, optimizer, exact_steps=3):
-            for step in range(9):
+            for step in range(5):
                 model[0].grad = torch.full((4, 4), float(step < 3))
                 optimizer.step()
-        assert seen == seen[:1] * 18
+        assert seen == seen[:1] * 10
         return optimizer.state[model[0]]["exp_avg_sq"][0, 0].item()
 
-    assert simulate(run, 4).values == pytest.approx([(1 - 0.5**3) * 0.5**4 * (1 - 0.5 / 2) ** 2] * 4)
+    assert simulate(run, 4).values == pytest.approx([(1 - 0.5**3) * (1 - 0.5 / 4) ** 2] * 4)
 
 
-@pytest.mark.parametrize("warm_up", [0, 1, 40])
-def test_memory_of_the_second_moment_grows_with_the_steps_after_the_warm_up(warm_up, tmp_path):
-    """DDP remembers 4 steps. Four peers remember 8 from their 8th local step on, and 16 from their 16th."""
+@pytest.mark.parametrize(
+    ("shape", "beta2", "settings", "short_steps"),
+    [
+        pytest.param((64, 64), 31 / 32, {}, 125, id="shared"),
+        pytest.param((64, 64), 31 / 32, {"overlap": "delayed"}, 125, id="delayed"),
+        pytest.param((64, 64), 0.9, {}, 0, id="forgotten between two turns"),
+        pytest.param((4096,), 31 / 32, {}, 0, id="rare turns"),
+        pytest.param((64, 64), 31 / 32, {"mixing": {"optimizer_state_every": 1000}}, 0, id="not shared"),
+    ],
+)
+def test_shared_second_moments_begin_with_a_shorter_memory(shape, beta2, settings, short_steps, tmp_path):
+    """The second parameter has a gradient only in the first step, so its moment shows the decay."""
 
     def run(steps):
-        model = nn.ParameterList([torch.zeros(4, 4)])
-        optimizer, decays = torch.optim.AdamW(model.parameters(), betas=(0.9, 0.75)), []
-        with gossamer.join(model, optimizer, exact_steps=warm_up, out=None) as gossip:
+        model = nn.ParameterList([torch.zeros(shape), torch.zeros(1)])
+        optimizer, moments = torch.optim.AdamW(model.parameters(), betas=(0.9, beta2)), []
+        with gossamer.join(model, optimizer, exact_steps=3, out=None, **settings) as gossip:
             gossip.resume(tmp_path)
             for step in gossip.steps(steps):
-                model[0].grad = torch.randn(
-                    4, 4, generator=torch.Generator().manual_seed(4 * step + gossip.rank)
-                )
-                model[0].grad[0, 0] = float(step == 0)
-                before = optimizer.state[model[0]]["exp_avg_sq"][0, 0].item() if step else 1
+                model[0].grad = noise(4 * step + gossip.rank, *shape)
+                model[1].grad = torch.full((1,), float(step == 0))
                 optimizer.step()
-                decays.append(optimizer.state[model[0]]["exp_avg_sq"][0, 0].item() / before)
+                moments.append(optimizer.state[model[1]]["exp_avg_sq"].item())
             gossip.save(tmp_path)
-        return decays
+        return moments
 
-    first, resumed = (simulate(run, 4, params={"steps": warm_up + steps}).values[0] for steps in (10, 20))
-    expected = [0.75] * (warm_up + 8) + [1 - 1 / 8] * 8 + [1 - 1 / 16] * 4 if warm_up else [1 - 1 / 16] * 20
-    assert (first + resumed)[1:] == pytest.approx(expected[1:], rel=1e-5)
+    first, resumed = (simulate(run, 4, params={"steps": steps}).values[0] for steps in (6, 132))
+    moments = np.array(first + resumed)
+    memories = np.array([1] * 2 + [2] * short_steps + [4] * (129 - short_steps))
+    # The peers add their moments in bfloat16, so each turn changes even equal ones a little.
+    assert moments[1:] / moments[:-1] == pytest.approx(1 - (1 - beta2) / memories, abs=0.003)
 
 
 def test_multiplier_does_not_depend_on_the_gradients_strides():

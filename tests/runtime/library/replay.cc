@@ -51,6 +51,7 @@ double step_adamw(gossamer::Peer& peer, const Values& gradient, State& state) {
     const double divisor = std::sqrt(state.squares[i] / (1 - std::pow(beta2, step))) + scale * kEpsilon;
     state.weights[i] -= static_cast<float>(kLr * (kWeightDecay * state.weights[i] + scale * mean / divisor));
   }
+  peer.share_second_moments({&state.squares[0], &state.squares[kBiasOffset]});
   return scale;
 }
 

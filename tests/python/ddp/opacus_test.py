@@ -81,7 +81,7 @@ def test_run_depends_only_on_the_private_gradients(order, monkeypatch):
         initial = flat(model)
         with gossip, warnings.catch_warnings():
             warnings.filterwarnings("error", module="gossamer")
-            for step in gossip.steps(30):
+            for step in gossip.steps(40):
                 optimizer.zero_grad()
                 record = RECORDS[1].roll(step * gossip.rank)
                 (scale * (1 + step * gossip.rank) * model(record).sum()).backward()

@@ -74,9 +74,10 @@ bool UpdateRule::can_share_moments() const {
   return host_.config().mixing.optimizer_state_every == 0 && has_aligned_samples(host_.schedule());
 }
 
+// With unequal shares, share_factor() would have to know which tensors have had their turn.
 bool UpdateRule::shares_without_skew() const {
   const ExchangeOptions& options = host_.planned_options();
-  return options.tuned && !options.keeps_first_rule && steps_per_turn() > 0;
+  return options.tuned && !options.keeps_first_rule && !weighs_updates() && steps_per_turn() > 0;
 }
 
 bool UpdateRule::shares_moments(const ScaledUpdate& update) const {

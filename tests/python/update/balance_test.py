@@ -112,7 +112,7 @@ def drift(steps, make_optimizer, signal_of_rank):
     return positions
 
 
-@pytest.mark.long_except("d-psgd-1")
+@pytest.mark.long_except("d-psgd-1", "auto-auto")
 @pytest.mark.parametrize("lr_scale", [1, "auto"])
 @pytest.mark.parametrize("algorithm", ["auto", "d-psgd", "choco-sgd"])
 def test_every_micro_batch_has_the_same_weight(algorithm, lr_scale):

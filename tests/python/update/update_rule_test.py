@@ -213,8 +213,10 @@ def test_shared_second_moments_begin_with_a_shorter_memory(shape, beta2, setting
     first, resumed = (simulate(run, 4, params={"steps": steps}).values[0] for steps in (6, 132))
     moments = np.array(first + resumed)
     memories = np.array([1] * 2 + [2] * short_steps + [4] * (129 - short_steps))
-    # The peers add their moments in bfloat16, so each turn changes even equal ones a little.
-    assert moments[1:] / moments[:-1] == pytest.approx(1 - (1 - beta2) / memories, abs=0.003)
+    decays, expected = moments[1:] / moments[:-1], 1 - (1 - beta2) / memories
+    # The peers add their moments in bfloat16, so a turn, at most every 16 steps, changes even equal ones.
+    assert (~np.isclose(decays, expected, rtol=1e-5, atol=0)).sum() <= len(decays) // 16
+    assert decays == pytest.approx(expected, abs=0.003)
 
 
 def test_multiplier_does_not_depend_on_the_gradients_strides():
